@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_waits_for_another_is_woken_once_for_each_answer() {
+    fn waiting_thread_is_woken_once_per_response() {
         const ASKED: u64 = 200;
         let roles = [("self", std::process::id() as i32)];
         let (mut mine, mut others) = UnixStream::pair().unwrap();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_all_nodes_are_added_up_and_kinds_told_apart() {
+    fn calls_are_summed_over_nodes_by_kind() {
         let metrics = |n: u32| {
             let on_node = |call: &str, count: u32| {
                 format!("cairn_node_system_calls_total{{device=\"a\",call=\"{call}\"}} {count}\n")

@@ -218,13 +218,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_counted_by_their_lines() {
+    fn processors_are_counted_from_their_lines() {
         let stat = "cpu  9 0 3\ncpu0 4 0 1\ncpu1 5 0 2\nintr 7\ncpufreq 1\n";
         assert_eq!(processors(stat), 2);
     }
 
     #[test]
-    fn stages_add_up_to_what_the_load_saw() {
+    fn stage_times_sum_to_load_latency() {
         let text = |n: f64| {
             let line = |name: &str, label: &str, us: f64| {
                 format!("{name}_sum{{{label}}} {}\n{name}_count{{{label}}} {n}\n", us * n / 1e6)

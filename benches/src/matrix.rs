@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn cases_are_the_same_load_without_fio() {
+    fn builtin_loads_match_fio_cases() {
         let loads = CASES.map(|case| case.load(ByteSize(1 << 30), Duration::from_secs(1)).unwrap());
         for (case, load) in CASES.iter().zip(loads) {
             assert_eq!(load.write, case.name.contains("write"), "{}", case.name);

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_is_not_there_in_each_round_counts_nothing_in_the_others() {
+    fn thread_absent_from_a_round_counts_as_zero_there() {
         let sample = |round, wake_ups: &[(&str, f64)]| Sample {
             case: CASES[1].name,
             target: Kind::Cairn,

@@ -498,7 +498,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_has_a_name_of_its_own() {
+    fn fault_names_are_unique() {
         let mut names: Vec<_> = CATALOGUE.iter().map(|fault| fault.name).collect();
         names.sort_unstable();
         names.dedup();

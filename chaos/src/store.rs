@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_passes_and_says_what_it_did() {
+    fn store_seed_passes_and_reports_its_activity() {
         let seeds = Seeds {
             first: 3,
             count: Some(1),

@@ -224,7 +224,7 @@ mod tests {
     use crate::ids::Seq;
 
     #[test]
-    fn a_resync_replaces_what_an_older_attachment_left_even_if_its_version_is_higher() {
+    fn resync_overwrites_an_older_generation_even_at_a_higher_version() {
         let v = |g, s| Version::new(Generation::new(g).unwrap(), Seq::new(s).unwrap());
         let resync = ApplyMode::Resync(Generation::new(3).unwrap());
         assert!(
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_mends_its_own_version_and_a_loss_is_copied_over_older_ones_only() {
+    fn copy_repairs_its_own_version_and_loss_marker_replaces_only_older_versions() {
         let state = |content, g, s| BlockState {
             content,
             version: Version::new(Generation::new(g).unwrap(), Seq::new(s).unwrap()),

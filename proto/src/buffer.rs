@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_dropped_is_used_again_and_zeroes_are_zeroes() {
+    fn dropped_buffers_are_reused_and_zeroed_buffers_are_zero() {
         let mut buf = BlockBuf::zeroed(33);
         buf.fill(7);
         let at = buf.as_ptr();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_keeps_no_more_than_its_bound() {
+    fn per_thread_buffer_cache_is_bounded() {
         let all = |sizes: &[usize]| sizes.iter().map(|size| BlockBuf::zeroed(*size)).collect::<Vec<_>>();
         drop(all(&[1024, 1, 1024, 64, 1000, 2000]));
         let kept = |size| KEPT.with(|kept| kept.borrow().by_size.get(&size).map_or(0, Vec::len));

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_is_final_and_the_signature_covers_every_byte() {
+    fn card_layout_is_stable_and_fully_signed() {
         let root = SecretKey::from_seed(&[1; 32]);
         let cluster = ClusterId([2; 16]);
         let roots = Roots::from(root.public());

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_content_elsewhere_has_another_checksum() {
+    fn checksum_depends_on_block_location() {
         let content = [9; BLOCK_BYTES];
         let here = block_checksum(VolumeId(1), 5, &content);
         assert_ne!(here, block_checksum(VolumeId(1), 6, &content));

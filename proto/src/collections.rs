@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_that_follow_each_other_spread_over_a_table() {
+    fn consecutive_keys_spread_over_hash_buckets() {
         let low_bits = |key: u64| BuildHasherDefault::<NumberHasher>::default().hash_one(key) % 1024;
         for step in [1, 2, 4096, 1 << 40] {
             let hit: BTreeSet<u64> = (0..1024).map(|key| low_bits(key * step)).collect();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn each_thing_to_do_comes_once_and_in_order() {
+    fn work_queue_deduplicates_and_pops_in_sorted_order() {
         let mut todo = WorkQueue::default();
         [5, 1, 3, 5, 1].into_iter().for_each(|item| todo.insert(item));
         let order: Vec<i32> = std::iter::from_fn(|| todo.pop_first()).collect();
@@ -228,7 +228,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbered_values_are_a_map(steps in prop::collection::vec((any::<bool>(), 1u64..4), 1..60)) {
+        fn seq_map_behaves_like_a_map(steps in prop::collection::vec((any::<bool>(), 1u64..4), 1..60)) {
             let mut numbered = SeqMap::default();
             let mut model = BTreeMap::new();
             let mut last = 0;

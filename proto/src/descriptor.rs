@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_descriptor_is_not_valid() {
+    fn modified_descriptor_fails_verification() {
         let root = SecretKey::from_seed(&[1; 32]);
         let cluster = ClusterId([2; 16]);
         let is_valid = |bytes: &[u8]| {

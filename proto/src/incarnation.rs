@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_second_wins_and_the_signature_covers_every_byte() {
+    fn later_incarnation_wins_and_is_fully_signed() {
         let incarnation = ClusterIncarnation::at(1 << 32, u32::MAX);
         assert!(incarnation < ClusterIncarnation::at((1 << 32) + 1, 0) && incarnation.0 < 1 << 53);
         let root = SecretKey::from_seed(&[1; 32]);

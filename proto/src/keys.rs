@@ -237,13 +237,13 @@ mod tests {
 
     /// The value is what OpenSSL computes: HKDF, the public key of that seed as DER, SHA-256, base32.
     #[test]
-    fn the_root_of_a_cluster_key_never_changes() {
+    fn root_derivation_from_cluster_key_is_stable() {
         let root = ClusterKey([7; 32]).root().public();
         assert_eq!(root.fingerprint().to_string(), "ck1-hmfniipcx3pfeqqnessmwvhvaf");
     }
 
     #[test]
-    fn a_signature_holds_for_one_key_and_one_message() {
+    fn signature_verifies_only_for_its_key_and_message() {
         let key = SecretKey::from_seed(&[1; 32]);
         let other = SecretKey::from_seed(&[2; 32]);
         let signature = key.sign(b"this");

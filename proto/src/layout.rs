@@ -172,7 +172,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_new_volume_has_groups_of_the_wanted_size_unless_they_are_too_many() {
+    fn new_volume_gets_the_target_group_size_up_to_the_group_limit() {
         let groups = |size, wanted| {
             let layout = Layout::choose(size, wanted);
             (layout.group_count(size), layout.bytes_of(GroupIndex(0), size))
@@ -193,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_groups_share_the_volume_and_none_has_much_of_it(a in any_bytes(), b in any_bytes(), wanted in any_bytes()) {
+        fn groups_partition_the_volume_in_small_parts(a in any_bytes(), b in any_bytes(), wanted in any_bytes()) {
             let layout = Layout::choose(a.min(b), wanted);
             let size = a.max(b);
             prop_assert_eq!(Layout::new(layout.stripes().into(), layout.group_bytes()), Some(layout));

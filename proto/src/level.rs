@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_works_with_its_level_and_the_one_before() {
+    fn program_supports_its_feature_level_and_the_previous_one() {
         let check = |found| {
             Level(6)
                 .check(Level(found), "the cluster")

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subsystem_name_leads_back_to_its_disk() {
+    fn subsystem_name_maps_back_to_its_disk() {
         let uuid = DiskUuid([0xff; 16]);
         let nqn = uuid.subsystem_nqn();
         assert_eq!(

@@ -598,7 +598,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_bug_or_none_can_be_named() {
+    fn at_most_one_planted_bug_can_be_selected() {
         assert_eq!(Planted::named("ack-before-flush"), Ok(Planted::AckBeforeFlush));
         assert_eq!(Planted::named("none"), Ok(Planted::Nothing));
         for name in ["", "all", "ack-before-flush,skip-reconcile"] {
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bug_is_there_only_in_a_build_for_tests() {
+    fn planted_bugs_exist_only_in_test_builds() {
         assert_eq!(Planted::AckBeforeFlush.is(Planted::AckBeforeFlush), BUILT_IN);
         assert!(!Planted::Nothing.is(Planted::AckBeforeFlush));
     }

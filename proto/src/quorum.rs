@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sealed_members_meet_whoever_has_a_write_or_confirms_a_read() {
+    fn seal_quorum_intersects_write_and_read_quorums() {
         for write_quorum in 1..=5 {
             for allow_single_replica in [false, true] {
                 let quorums = Quorums {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn during_a_change_the_write_quorum_is_the_size_of_the_group_within_its_bounds() {
+    fn write_quorum_during_change_follows_in_sync_count_within_bounds() {
         let guaranteed = Quorums {
             write_quorum: 3,
             allow_single_replica: false,

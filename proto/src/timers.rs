@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_end_by_time_and_then_by_key() {
+    fn timers_fire_in_time_then_key_order() {
         let mut timers = Timers::default();
         for (key, ms) in [('c', 7), ('b', 5), ('a', 7), ('d', 9)] {
             timers.set(key, at(ms));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_only_the_timer_that_was_set_last() {
+    fn setting_a_timer_replaces_the_previous_one_for_its_key() {
         let mut timers = Timers::default();
         timers.set('a', at(5));
         timers.set('a', at(9));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_timer_never_ends() {
+    fn cancelled_timer_never_fires() {
         let mut timers = Timers::default();
         timers.set('a', at(1));
         timers.update('b', Some(at(2)));

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
+    fn human_readable_sizes_are_parsed() {
         for (text, bytes) in [
             ("4096", 4096),
             ("512M", 512 << 20),

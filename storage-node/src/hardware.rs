@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_are_described_and_their_slots_lit() {
+    fn disks_are_described_and_slot_leds_can_be_lit() {
         let sys = tempfile::tempdir().unwrap();
         let ses = "sdb/device/enclosure_device:Slot 03/locate";
         let npem = "nvme0n1/device/device/leds/0000:02:00.0:enclosure:locate/brightness";

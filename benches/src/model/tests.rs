@@ -18,7 +18,7 @@ fn run(steps: &str) -> anyhow::Result<Vec<Figures>> {
 }
 
 #[test]
-fn a_load_without_a_plus_leaves_no_trace_and_repeats_exactly() {
+fn load_without_plus_prefix_leaves_no_state_and_is_repeatable() {
     let load = "rw:4k:4,rr:4k:1,copy:64k:1";
     let steps = run(&format!("+sw:1m:2:x=1 {load} {load} +{load} {load}")).unwrap();
     assert!(steps[1].streams.iter().all(|stream| stream.requests > 0.0));

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_found_where_valgrind_puts_them() {
+    fn counts_are_parsed_from_valgrind_output() {
         let heap = "==7== HEAP SUMMARY:\n==7==   total heap usage: 1,234 allocs, 1,230 frees, 56,789 bytes allocated\n";
         let found = [0, 1, 2].map(|skip| number_after(heap, "total heap usage:", skip));
         assert_eq!(found, [Some(1234.0), Some(1230.0), Some(56789.0)]);

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_is_three_requests_and_three_answers_and_a_read_one_of_each() {
+    fn write_takes_three_round_trips_and_read_takes_one() {
         for (write, frames) in [(true, 6.0), (false, 2.0)] {
             let options = PathOptions {
                 write,

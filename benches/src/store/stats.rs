@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_lies_in_the_middle_of_odd_and_even_counts() {
+    fn median_handles_odd_and_even_counts() {
         let spread = Spread::of([3.0, 1.0, 2.0]);
         assert_eq!((spread.lowest, spread.median, spread.highest), (1.0, 2.0, 3.0));
         assert_eq!(Spread::of([4.0, 1.0, 2.0, 3.0]).median, 2.5);

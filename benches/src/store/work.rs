@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permutation_meets_every_number_once_and_out_of_order() {
+    fn permutation_visits_every_number_once_out_of_order() {
         for count in [1, 2, 3, 100, 1000, 4096] {
             let found: Vec<u64> = (0..count).map(|index| permuted(index, count)).collect();
             let mut sorted = found.clone();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loop_keeps_its_depth_and_counts_everything_once() {
+    fn load_loop_keeps_queue_depth_and_counts_each_request_once() {
         let mut fake = Fake::default();
         let load = Load {
             write: true,

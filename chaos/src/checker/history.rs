@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_never_acknowledged_and_not_followed_by_a_later_attachment_may_be_the_newest_unnoticed() {
+    fn only_unacknowledged_writes_without_later_attachment_may_be_newest_unobserved() {
         let mut history = History::default();
         history.attached(1, g(1));
         let acknowledged = write(&mut history, 1, (0, 8));
@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_of_many_blocks_are_seen_block_by_block() {
+    fn multi_block_operations_are_checked_per_block() {
         let mut history = History::default();
         let first = write(&mut history, 1, (4, 8));
         history.done(Time::ZERO, first, g(1), &[]).unwrap();
@@ -675,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_holder_left_open_does_not_come_up_after_a_newer_one_has_begun() {
+    fn pending_write_of_older_holder_cannot_appear_after_newer_holder_starts() {
         let mut history = History::default();
         let open = write(&mut history, 1, (0, 8));
         history.attached(1, g(1));
@@ -685,7 +685,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_holder_is_acknowledged_late_is_there_when_a_newer_one_begins() {
+    fn late_acknowledged_write_of_older_holder_must_be_visible_to_newer_one() {
         let mut history = History::default();
         let late = write(&mut history, 1, (0, 8));
         history.attached(1, g(1));
@@ -738,7 +738,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_held_when_a_history_was_settled_is_expected_from_then_on() {
+    fn settled_history_fixes_expected_contents() {
         let mut history = History::default();
         let first = write(&mut history, 1, (0, 4));
         let second = write(&mut history, 1, (4, 4));

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_is_read() {
+    fn acknowledged_write_must_be_read() {
         assert_eq!(violated(&[write(1, 0, 1), read(1, 2, 3)]), None);
         assert_eq!(violated(&[write(1, 0, 1), read(0, 2, 3)]), Some(1002), "lost");
         let stale = [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)];
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_overlaps_may_be_in_any_order_but_one() {
+    fn overlapping_operations_may_take_any_single_order() {
         let writes = [write(1, 0, 10), write(2, 1, 9)];
         let with = |reads: &[BlockOp]| violated(&[&writes, reads].concat());
         assert_eq!(with(&[read(1, 11, 12)]), None);
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_never_takes_back_what_an_earlier_one_has_returned() {
+    fn read_must_not_undo_what_earlier_read_returned() {
         let lost = write(1, 0, None);
         assert_eq!(violated(&[lost, read(0, 1, 2), read(1, 3, 4), read(1, 5, 6)]), None);
         assert_eq!(violated(&[lost, read(1, 1, 2), read(0, 3, 4)]), Some(1003));
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_is_closed_does_not_come_up_later() {
+    fn closed_write_must_not_appear_later() {
         let lost = BlockOp {
             closes: Some(5),
             ..write(1, 0, None)
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_of_several_writers_look_the_same() {
+    fn zeroes_from_different_writers_are_indistinguishable() {
         let zero = |op: u32, called, answered: Option<Instant>| BlockOp {
             op,
             ..write(ZEROES, called, answered)
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_block_are_written_apart_and_read_together() {
+    fn partial_block_writes_are_separate_and_read_together() {
         let part = |writer, sectors| op(writer, Effect::Write { sectors, writer }, 0, Some(1));
         let both = [part(1, 0x0f), part(2, 0xf0)];
         let seen = [1, 1, 1, 1, 2, 2, 2, 2];
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_agrees_with_trying_all_orders() {
+    fn linearizability_check_agrees_with_brute_force() {
         let mut rng = cairn_testkit::rng::Rng::new(1);
         let mut verdicts = [0; 2];
         for _ in 0..20_000 {

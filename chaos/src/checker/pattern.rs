@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_tells_who_wrote_it_and_whether_it_is_in_its_place() {
+    fn sector_pattern_identifies_writer_and_location() {
         let content = fill(VolumeId(3), 17, 9, 5);
         assert_eq!(content.len(), 9 * SECTOR_BYTES);
         for (sector, number) in content.chunks_exact(SECTOR_BYTES).zip(17..) {

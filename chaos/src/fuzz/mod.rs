@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_inputs_as_they_are_before_they_are_broken_decode() {
+    fn unmutated_seed_inputs_decode() {
         if !cairn_testkit::runs_long_tests() {
             return;
         }

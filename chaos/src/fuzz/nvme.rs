@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_unbroken_conversations_pass_the_authentication_and_reach_the_volume() {
+    fn unmutated_conversations_authenticate_and_reach_volume() {
         for has_digests in [false, true] {
             let submitted = play(Conversation::transfer, has_digests).submitted;
             assert!(matches!(

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unbroken_inputs_reach_the_volume() {
+    fn unmutated_inputs_reach_volume() {
         let asked = |kind| format!("{:?}", converse(&conversation(), &memory(kind)));
         assert_eq!(asked(READ), format!("[{0}, {0}]", "Read { offset: 4096, length: 512 }"));
         assert_eq!(

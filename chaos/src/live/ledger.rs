@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_wrote_is_told_with_its_story_and_errors_are_counted() {
+    fn foreign_content_is_reported_with_history_and_errors_are_counted() {
         let ledger = Ledger::default();
         let write = ledger.call(1, V, OpKind::Write, (0, 8)).unwrap();
         ledger.failed(write, 5, false);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowded_block_is_left_alone() {
+    fn ledger_refuses_operation_on_block_with_too_many_overlaps() {
         let ledger = Ledger::default();
         for _ in 0..OVERLAP_MAX {
             assert!(ledger.call(1, V, OpKind::Read, (3, 9)).is_some());

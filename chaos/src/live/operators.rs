@@ -678,7 +678,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_walk_depends_on_its_seed_alone_and_has_every_kind_of_step() {
+    fn operator_walk_is_deterministic_and_covers_every_step_kind() {
         assert_eq!(walk(3, 100), walk(3, 100));
         assert_ne!(walk(3, 100), walk(4, 100));
         let mut kinds: Vec<String> = walk(1, 2000)
@@ -691,7 +691,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_walk_is_shrunk_to_what_matters() {
+    fn failing_walk_is_shrunk() {
         let steps = walk(5, 200);
         let mut deletes_after_create = |steps: &[Step]| {
             let create = steps.iter().position(|step| matches!(step, Step::Create(..)));
@@ -705,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_apart_and_within_the_smallest_volume() {
+    fn block_offsets_are_distinct_and_within_smallest_volume() {
         let mut offsets: Vec<u64> = (0..BLOCKS).map(World::offset).collect();
         offsets.dedup();
         assert_eq!(offsets.len() as u64, BLOCKS);

@@ -86,7 +86,7 @@ mod tests {
     use crate::live::scenario::chosen;
 
     #[test]
-    fn every_hunt_has_faults_that_exist() {
+    fn every_planted_bug_hunt_names_existing_faults() {
         for hunt in HUNTS {
             let faults = chosen(&hunt.plan(BOUND).only).map(|faults| faults.len());
             assert!(faults.is_ok_and(|count| count >= hunt.faults.len()), "{}", hunt.bug);

@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_failure_has_an_exit_code_of_its_own() {
+    fn failure_exit_codes_are_unique() {
         use FailureKind::*;
         let kinds = [Data, GuestError, Stall, Unhealed, Died, Memory, Operation, Cost, Setup];
         let mut codes = kinds.map(FailureKind::exit_code).to_vec();
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_is_kept() {
+    fn timeline_notes_are_written_to_file() {
         let dir = tempfile::tempdir().unwrap();
         let mut timeline = Timeline::new(dir.path(), false);
         timeline.note("node-1 is killed");

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_chosen_by_their_name_or_the_catalogues() {
+    fn faults_are_selected_by_own_name_or_catalogue_name() {
         let names = |only: &[&str]| {
             let only: Vec<String> = only.iter().map(ToString::to_string).collect();
             chosen(&only).map(|faults| faults.len())
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_of_nothing_are_zero() {
+    fn quantiles_of_empty_sample_are_zero() {
         let millis = |count: &[u64]| {
             count
                 .iter()

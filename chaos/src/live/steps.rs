@@ -346,7 +346,7 @@ mod tests {
     use crate::faults::Injected;
 
     #[test]
-    fn every_fault_has_a_name_of_its_own_and_is_in_the_catalogue() {
+    fn fault_names_are_unique_and_in_catalogue() {
         let mut names: Vec<_> = all().map(|fault| fault.name).collect();
         names.sort_unstable();
         names.dedup();

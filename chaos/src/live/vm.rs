@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complaints_of_a_kernel_and_files_that_are_gone_are_failures() {
+    fn kernel_errors_and_missing_files_are_failures() {
         assert!(complaints("GUEST synced b1-0 00\nGUEST found 3\n").is_ok());
         let kind = |console: &str| complaints(console).unwrap_err().kind;
         let error = "[  12.3] I/O error, dev vda, sector 8 op 0x1:(WRITE)\n";

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_met_stays_met_with_its_parent_while_the_table_grows() {
+    fn visited_states_keep_their_parent_across_table_growth() {
         let visited = Visited::new();
         for n in 0..100_000 {
             assert!(visited.insert(mix(n), n));

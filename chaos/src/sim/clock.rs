@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timer_is_due_when_its_process_thinks_so() {
+    fn timer_fires_by_process_local_clock() {
         for drift in [-200, 0, 7, 500] {
             let clock = Clock::new(123_456_789, drift);
             for nanos in [0, 1, 999, 1_000_000_007, 77_777_777_777] {

@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_block_may_be_newer_than_others_only_where_it_lies_and_nobody_was_told() {
+    fn replica_difference_is_tolerated_only_for_unacknowledged_damaged_block() {
         let held = |content: Content, sequence: u64| -> Held {
             let generation = Generation::new(1).expect("it fits");
             let version = Version::new(generation, Seq::new(sequence).expect("it fits"));

@@ -149,7 +149,7 @@ mod tests {
     use crate::faults::{CATALOGUE, Injected};
 
     #[test]
-    fn every_kind_stands_in_the_catalogue_as_injected() {
+    fn every_fault_kind_is_listed_as_injected_in_catalogue() {
         for kind in FaultKind::ALL {
             let name = match kind {
                 FaultKind::LostWrite => "misdirected",

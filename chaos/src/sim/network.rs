@@ -706,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_one_direction_keep_their_order_also_through_a_block() {
+    fn frames_keep_order_per_direction_across_a_partition() {
         let mut bench = Bench::new();
         let link = bench.connected();
         for number in 0..20 {
@@ -722,7 +722,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_killed_is_heard_of_and_whose_power_fails_is_not_until_it_is_back() {
+    fn peer_notices_kill_but_notices_power_loss_only_after_restart() {
         let mut bench = Bench::new();
         let link = bench.connected();
         bench.net.process_down(bench.now(), B, false);
@@ -740,7 +740,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_listens_where_no_process_is() {
+    fn connect_fails_without_listening_process() {
         let mut bench = Bench::new();
         bench.net.process_down(bench.now(), B, false);
         bench.net.connect(bench.now(), A, B);
@@ -750,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_takes_along_what_was_under_way() {
+    fn reset_drops_frames_in_flight() {
         let mut bench = Bench::new();
         let link = bench.connected();
         for number in 0..20 {
@@ -767,7 +767,7 @@ mod tests {
     }
 
     #[test]
-    fn what_falls_silent_stays_so_until_somebody_closes_it() {
+    fn silenced_connection_stays_silent_until_closed() {
         let mut bench = Bench::new();
         let link = bench.connected();
         bench.net.silence(link);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_adds_a_node_and_empties_another_onto_it_while_guests_work() {
+    fn operator_adds_node_and_drains_another_onto_it_under_load() {
         if !cairn_testkit::runs_long_tests() {
             return;
         }

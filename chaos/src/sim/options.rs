@@ -925,7 +925,7 @@ mod tests {
     }
 
     #[test]
-    fn what_seeds_choose_is_possible() {
+    fn options_chosen_by_seeds_are_valid() {
         let mut kinds = BTreeSet::new();
         for seed in 0..500 {
             let options = Options::of_seed(seed);

@@ -670,7 +670,7 @@ mod tests {
     use crate::sim::options::{Ending, FaultOptions, UNWRITTEN};
 
     #[test]
-    fn a_cluster_without_nodes_does_not_get_up_and_the_verdict_says_so() {
+    fn cluster_without_nodes_fails_to_start_and_verdict_reports_it() {
         let options = Options {
             nodes: 0,
             late_nodes: 0,
@@ -684,7 +684,7 @@ mod tests {
     const CALM: NetworkOptions = NetworkOptions::calm(Duration::from_micros(100));
 
     #[test]
-    fn a_full_device_keeps_no_volume_from_being_used_while_the_others_have_room() {
+    fn full_device_blocks_no_volume_while_others_have_space() {
         if !cairn_testkit::runs_long_tests() {
             return;
         }
@@ -752,7 +752,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_lost_is_made_up_for_and_it_is_noticed_when_nobody_does() {
+    fn lost_node_is_rebuilt_and_missing_rebuild_is_detected() {
         if !cairn_testkit::runs_long_tests() {
             return;
         }

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_in_the_order_they_were_made() {
+    fn events_fire_in_time_then_insertion_order() {
         let mut schedule = Schedule::default();
         let ms = |ms: u64| Time::from_nanos(ms * 1_000_000);
         schedule.at(ms(2), "b");

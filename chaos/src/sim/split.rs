@@ -714,7 +714,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_about_holders_that_have_come() {
+    fn generated_steps_refer_only_to_existing_holders() {
         let mut rng = Rng::new(1);
         let plots =
             [Scenario::HeldWrite, Scenario::LateWitness, Scenario::LostStandIn].map(|plot| steps_of(plot, &mut rng));

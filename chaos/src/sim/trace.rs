@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_chain_depends_on_order_and_time() {
+    fn trace_hash_depends_on_order_and_time() {
         let run = |events: &[(u64, u64)]| {
             let mut trace = Trace::new(Keep::Last(1));
             for (at, number) in events {

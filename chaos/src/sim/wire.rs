@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sent_arrives_unless_a_bit_flips() {
+    fn sent_message_arrives_unless_a_bit_flips() {
         let envelope = Envelope::new(Correlation(7), Message::Ping(Empty));
         let frame = envelope.encode();
         assert_eq!(decode(&frame).unwrap(), envelope);

@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_killed_and_restarted_and_nothing_stays_behind() {
+    fn processes_are_killed_and_restarted_without_leftovers() {
         let (_base, options, dir) = stand_in();
         let mut dev = Dev::start(options, dir).unwrap();
         let path = dev.path().to_path_buf();
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_does_not_come_up_says_why() {
+    fn failed_cluster_start_reports_cause() {
         let (_base, options, dir) = stand_in();
         fs::write(dir.path().join("refuse"), "").unwrap();
         let error = Dev::start(options, dir).unwrap_err();

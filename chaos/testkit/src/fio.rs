@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_is_found_behind_notes_and_an_error_in_any_job_counts() {
+    fn fio_report_is_parsed_after_notes_and_any_job_error_counts() {
         let output = "note: this and that\n{\n  \"jobs\": [\n {\"error\": 0, \"read\": {\"iops\": 12.5, \"bw_bytes\": 51200, \
             \"total_ios\": 25, \"clat_ns\": {\"mean\": 2000.0, \"max\": 9000, \"percentile\": {\"50.000000\": 1000}}}, \
             \"write\": {}, \"trim\": {}}, {\"error\": 84}]}";
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_on_a_file_gives_figures_and_a_failing_one_an_error() {
+    fn fio_run_returns_figures_or_error() {
         if !tools::available(&[("fio", "fio")]) {
             return;
         }

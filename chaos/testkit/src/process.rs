@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_frozen_resumed_killed_and_started_again_as_it_was() {
+    fn process_can_be_frozen_resumed_killed_and_restarted() {
         let dir = tempfile::tempdir().unwrap();
         let marker = dir.path().join("a name with spaces");
         let shell = |line: &str| {

@@ -145,7 +145,7 @@ fn stamp_of(block: u64, data: &[u8]) -> Option<u64> {
 }
 
 #[test]
-fn a_misplaced_torn_or_mixed_block_is_no_ones() {
+fn misplaced_torn_or_mixed_block_has_no_valid_stamp() {
     let mut data = content(7, 9);
     assert_eq!(stamp_of(7, &data), Some(9));
     assert_eq!(stamp_of(8, &data), None);

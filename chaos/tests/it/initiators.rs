@@ -17,7 +17,7 @@ fn run_kept(seed: u64) -> Report {
 }
 
 #[test]
-fn the_model_of_remote_hosts_keeps_its_promises_unless_a_rule_is_left_out() {
+fn remote_host_model_holds_unless_a_rule_is_omitted() {
     assert_eq!(search(0..500, None), None);
     for (rule, name, _) in RULES {
         assert!(search(0..20_000, Some(*rule)).is_some(), "{name} is not missed");
@@ -30,7 +30,7 @@ fn a_restarted_export_keeps_its_volume_before_its_first_report() {
 }
 
 #[test]
-fn a_seed_with_remote_hosts_runs_the_same_twice() {
+fn seed_with_remote_hosts_is_deterministic() {
     assert_eq!(run(Options::with_initiators(1), Keep::All).0.hash, run_kept(1).hash);
 }
 

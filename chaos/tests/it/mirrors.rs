@@ -4,7 +4,7 @@ use cairn_chaos::model::mirrors::{BUGS, search};
 use cairn_proto::planted::Planted;
 
 #[test]
-fn the_invariants_hold() {
+fn mirror_invariants_hold() {
     if let Some((seed, report)) = search(1..201, None) {
         panic!("walk {seed}: {report}");
     }

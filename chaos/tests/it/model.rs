@@ -38,7 +38,7 @@ fn assert_kept(found: &Found) {
 }
 
 #[test]
-fn without_any_one_rule_a_promise_is_broken() {
+fn omitting_any_rule_violates_an_invariant() {
     for rule in Rule::ALL {
         let canary = canary::of(*rule);
         let found = canary.hunt(false, BOUNDS, on);
@@ -63,7 +63,7 @@ fn without_any_one_rule_a_promise_is_broken() {
 }
 
 #[test]
-fn with_all_rules_nothing_is_broken_where_a_missing_one_shows() {
+fn all_rules_together_pass_where_omitting_one_fails() {
     for rule in Rule::ALL {
         let canary = canary::of(*rule);
         let (model, state, _) = canary.start(Rules::ALL, false);
@@ -75,7 +75,7 @@ fn with_all_rules_nothing_is_broken_where_a_missing_one_shows() {
 
 /// One small world: the commit tier searches larger ones with `chaos model`.
 #[test]
-fn a_take_over_with_an_ejection_keeps_the_promises() {
+fn takeover_with_ejection_preserves_invariants() {
     let scope = Scope {
         ejects: true,
         changes: 1,
@@ -89,7 +89,7 @@ fn a_take_over_with_an_ejection_keeps_the_promises() {
 }
 
 #[test]
-fn random_walks_keep_the_promises_and_go_on_with_one_member_dead() {
+fn random_walks_preserve_invariants_and_progress_with_one_member_dead() {
     let mut changes = 0;
     let mut judged = 0;
     for seed in 1..=150 {
@@ -107,7 +107,7 @@ fn random_walks_keep_the_promises_and_go_on_with_one_member_dead() {
 }
 
 #[test]
-fn a_walk_goes_the_same_way_each_time() {
+fn random_walk_is_deterministic() {
     let one = walk::walk(Rules::ALL, 7);
     let two = walk::walk(Rules::ALL, 7);
     assert_eq!(
@@ -117,7 +117,7 @@ fn a_walk_goes_the_same_way_each_time() {
 }
 
 #[test]
-fn two_threads_see_what_one_sees() {
+fn search_with_two_threads_matches_single_thread() {
     let scope = Scope {
         ejects: true,
         changes: 1,
@@ -159,7 +159,7 @@ fn named(device: u8) -> (State, State) {
 }
 
 #[test]
-fn states_that_differ_by_names_of_devices_are_one() {
+fn states_differing_only_in_device_names_are_merged() {
     let (ejected, written) = named(0);
     for other in [1, 2] {
         let (also_ejected, also_written) = named(other);
@@ -204,7 +204,7 @@ fn a_search_ends_at_its_bounds() {
 }
 
 #[test]
-fn scopes_and_rules_have_names_of_their_own() {
+fn scope_and_rule_names_are_unique() {
     let scopes = SCOPES.iter().chain(DEEP).map(|(scope, _)| scope.name);
     let rules = Rule::ALL.iter().map(|rule| rule.name());
     let of_disks = disks::rules::RULES.iter().map(|about| about.name);

@@ -80,7 +80,7 @@ impl Talker {
 }
 
 #[test]
-fn many_threads_may_ask_at_once_whether_there_are_namespaces() {
+fn namespace_support_check_is_thread_safe() {
     let answers: Vec<bool> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8).map(|_| scope.spawn(netns::available)).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
@@ -101,7 +101,7 @@ fn a_thread_within_a_namespace_has_its_address() {
 }
 
 #[test]
-fn ways_between_namespaces_are_cut_in_silence_and_opened_again() {
+fn links_between_namespaces_are_silently_cut_and_restored() {
     if !netns::available() || !tools::available(&[("bash", "bash")]) {
         return;
     }

@@ -51,7 +51,7 @@ fn open(shim: &Shim) -> File {
 }
 
 #[test]
-fn a_file_on_it_is_read_written_and_flushed_with_direct_io() {
+fn shim_file_supports_direct_read_write_and_flush() {
     if !can_mount() {
         return;
     }
@@ -74,7 +74,7 @@ fn a_file_on_it_is_read_written_and_flushed_with_direct_io() {
 }
 
 #[test]
-fn a_write_that_asks_for_it_is_durable_when_it_ends() {
+fn dsync_write_is_durable_on_completion() {
     if !can_mount() {
         return;
     }
@@ -96,7 +96,7 @@ fn a_write_that_asks_for_it_is_durable_when_it_ends() {
 }
 
 #[test]
-fn commands_have_the_effects_they_name() {
+fn shim_commands_have_documented_effects() {
     if !can_mount() {
         return;
     }
@@ -134,7 +134,7 @@ fn commands_have_the_effects_they_name() {
 }
 
 #[test]
-fn slow_io_is_slow_and_stuck_io_ends_when_it_is_healed() {
+fn slow_io_is_delayed_and_stuck_io_completes_after_heal() {
     if !can_mount() {
         return;
     }
@@ -157,7 +157,7 @@ fn slow_io_is_slow_and_stuck_io_ends_when_it_is_healed() {
 }
 
 #[test]
-fn what_still_has_the_file_open_gets_errors_when_the_shim_goes_and_nothing_is_lost() {
+fn open_file_gets_errors_after_shim_exits_and_no_data_is_lost() {
     if !can_mount() {
         return;
     }
@@ -182,7 +182,7 @@ fn what_still_has_the_file_open_gets_errors_when_the_shim_goes_and_nothing_is_lo
 }
 
 #[test]
-fn two_devices_are_swapped_by_giving_each_the_others_file() {
+fn devices_are_swapped_by_exchanging_files() {
     if !can_mount() {
         return;
     }

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_a_line_about_it_and_an_example() {
+    fn every_command_has_summary_and_example() {
         fn check(command: &clap::Command, path: &str) {
             assert!(command.get_about().is_some(), "{path} has no description");
             if !command.has_subcommands() {
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn global_options_stand_before_or_after_the_command() {
+    fn global_options_work_before_or_after_command() {
         for line in [
             "cairn --config a/cairn.toml --json status",
             "cairn status --config a/cairn.toml --json",
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn dev_takes_what_its_contract_says() {
+    fn dev_accepts_its_documented_options() {
         let line = "cairn dev --dir d --volume a:1GiB --volume b:512M --nodes 4 --metas 5 --device-size 2G \
                     --foreground-logs --supervise --nbd-tcp 127.0.0.1:10809";
         let Command::Dev(dev) = parse(line).command else {

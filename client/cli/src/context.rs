@@ -184,7 +184,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_command_line_goes_before_the_configuration_and_that_before_the_credential() {
+    fn command_line_overrides_config_which_overrides_credential() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| {
             host(name).save(&dir.path().join(name)).unwrap();

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_follows_the_members_and_keeps_its_dns_names() {
+    fn address_file_tracks_members_and_keeps_dns_names() {
         let list = |text: &str| Vec::from_iter(text.split_whitespace().map(String::from));
         let next = |listed, members| updated(&list(listed), &list(members));
         assert_eq!(next("10.0.0.1:1 meta:1", "10.0.0.2:1"), Some(list("10.0.0.2:1 meta:1")));

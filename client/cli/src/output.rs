@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_terminal_nothing_is_destroyed_unasked() {
+    fn destructive_command_without_terminal_needs_explicit_confirmation() {
         assert!(confirm("Delete it?", true).is_ok());
         if !io::stdin().is_terminal() {
             assert_eq!(confirm("Delete it?", false).unwrap_err().kind.exit_code(), 6);

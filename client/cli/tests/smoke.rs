@@ -8,7 +8,7 @@ use cairn_testkit::process::run;
 use cairn_testkit::stamped::Stamped;
 
 #[test]
-fn what_a_guest_wrote_survives_the_death_of_a_node_and_then_of_everything() {
+fn guest_writes_survive_node_crash_and_then_total_crash() {
     let dir = DevDir::new(Path::new(env!("CARGO_TARGET_TMPDIR"))).unwrap();
     let mut dev = Dev::start(DevOptions::new(env!("CARGO_BIN_EXE_cairn")), dir).unwrap();
     let warnings = dev.output().matches("not for measurements").count();

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_its_values_at_their_times_on_both_axes_and_under_the_cursor() {
+    fn chart_plots_values_with_both_axes_and_tooltip() {
         let drawn = chart(&MEASURES[0], &timeline(Period::Hour, 60_000, &[0, 380, 100])).0;
         for part in [
             r#"<polyline points="375,1000 625,50 875,750 ">"#,
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn no_history_breaks_a_chart_or_makes_it_large() {
+    fn chart_stays_valid_and_small_for_any_history() {
         for values in [&[][..], &[0], &[u64::MAX; 360]] {
             for (period, step_ms) in [(Period::Hour, 0), (Period::Hour, 10_000), (Period::Week, 10_000)] {
                 for measure in &MEASURES {

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrapping_opens_only_unchanged_with_its_kek_and_for_its_volume() {
+    fn wrapped_key_opens_only_unmodified_with_its_kek_and_volume() {
         let key = VolumeKey::new(&std::array::from_fn(|at| at as u8));
         let kek = Kek([1; 32].into());
         let bytes = WrappedKey::new(&key, owner(2, 3), &kek, "ticket".into(), [4; 12]).encode();

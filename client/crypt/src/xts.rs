@@ -101,7 +101,7 @@ mod tests {
 
     /// XTS encrypts a short data unit of whole words like the start of a long one.
     #[test]
-    fn blocks_begin_as_the_vectors_of_nist_say() {
+    fn block_prefixes_match_nist_vectors() {
         let vectors: Vec<&str> = include_str!("xts-vectors.txt").split("\n\n").skip(1).collect();
         assert_eq!(vectors.len(), 12);
         for vector in vectors {

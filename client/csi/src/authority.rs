@@ -140,7 +140,7 @@ mod tests {
     const SETTINGS: u8 = 4;
 
     #[tokio::test]
-    async fn a_call_gets_a_response_whatever_its_authority() {
+    async fn grpc_call_succeeds_with_any_authority_header() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("csi.sock");
         tokio::spawn(crate::server::Plugin::default().serve(tokio::net::UnixListener::bind(&path).unwrap()));

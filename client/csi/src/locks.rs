@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_outlives_its_call_holds_up_only_its_volume_and_says_why() {
+    async fn operation_outlives_its_call_blocks_only_its_volume_and_reports_why() {
         let turns = VolumeLocks::default();
         let (finish, finished) = oneshot::channel::<()>();
         let first = turns.run(call("Stage", 20), "a", |turn| {

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_keep_a_context_together_but_hide_no_hazard() {
+    fn quoted_selinux_context_is_one_option_but_hides_no_hazard() {
         let context = [r#"noatime,context="system_u:object_r:container_file_t:s0:c1,c2""#.to_string()];
         assert_eq!(check_known(&context, FileSystem::Xfs, false), Ok(()));
         assert_eq!(check_safe(&context), Ok(()));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_no_value() {
+    fn mount_option_error_omits_values() {
         let message = check_known(&["password=secret".to_string()], FileSystem::Ext4, false).unwrap_err();
         assert!(
             message.contains("`password`") && !message.contains("secret"),

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_gets_its_mode_at_the_longest_path_and_replaces_no_rival() {
+    fn unix_socket_gets_its_mode_at_longest_path_and_never_replaces_existing_one() {
         let top = tempfile::tempdir().unwrap();
         let room = SOCKET_PATH_BYTES_MAX - top.path().as_os_str().len() - "//sock".len();
         let dir = top.path().join("d".repeat(room));
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_left_behind_is_replaced_and_one_in_use_is_not() {
+    fn stale_socket_is_replaced_and_live_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let listen = ListenAddress::Unix(dir.path().join("sock"));
         let path = dir.path().join("sock");
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_socket_stays() {
+    fn non_socket_file_is_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("precious");
         fs::write(&path, "data").unwrap();
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_said_so() {
+    fn bind_reports_address_in_use() {
         let first = bind(&ListenAddress::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
         let error = bind(first.local_address()).err().unwrap();
         assert!(error.to_string().contains("the port is already in use"), "{error}");

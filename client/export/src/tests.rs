@@ -87,7 +87,7 @@ impl DerefMut for World {
 }
 
 #[test]
-fn what_one_connection_writes_another_reads_over_either_kind_of_socket() {
+fn write_on_one_connection_is_visible_on_another_over_both_socket_kinds() {
     let world = World::start();
     let mut unix = world.client();
     let mut tcp = Client::connect_tcp(world.port);
@@ -100,7 +100,7 @@ fn what_one_connection_writes_another_reads_over_either_kind_of_socket() {
 }
 
 #[test]
-fn a_volume_is_open_from_the_choice_of_the_export_to_the_last_connections_end() {
+fn volume_is_open_from_export_selection_until_last_connection_closes() {
     let world = World::start();
     let mut first = world.client();
     let second = world.client();
@@ -129,7 +129,7 @@ fn a_volume_is_open_from_the_choice_of_the_export_to_the_last_connections_end() 
 }
 
 #[test]
-fn many_requests_in_flight_are_answered_in_the_volumes_order() {
+fn pipelined_requests_get_replies_in_volume_completion_order() {
     let world = World::start();
     let mut client = world.client();
     world.change(|shared| shared.hold = true);
@@ -163,7 +163,7 @@ fn an_unknown_export_is_refused_and_an_open_one_needs_no_metadata_server() {
 }
 
 #[test]
-fn only_what_is_listed_is_served_and_the_default_needs_no_name() {
+fn only_listed_volumes_are_served_and_default_needs_no_name() {
     let only = Some(["disk".to_string()].into());
     let default_export = Some("disk".to_string());
     let world = World::with(ExportConfig {
@@ -196,7 +196,7 @@ fn garbage_ends_its_own_connection_only() {
 }
 
 #[test]
-fn an_end_in_order_lets_requests_end_and_releases_the_volume() {
+fn graceful_shutdown_completes_requests_and_releases_volume() {
     let mut world = World::start();
     let mut client = world.client();
     let mut idle = world.client();
@@ -221,7 +221,7 @@ fn an_end_in_order_lets_requests_end_and_releases_the_volume() {
 }
 
 #[test]
-fn fio_and_nbdcopy_find_what_they_wrote() {
+fn fio_and_nbdcopy_verify_their_writes() {
     if !tools::available(&[("fio", "fio"), ("nbdcopy", "libnbd-bin")]) {
         return;
     }

@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_meta_says_becomes_a_kind_and_message() {
+    fn meta_error_maps_to_failure_kind_and_message() {
         let error = |code, message: &str| ClientError {
             code,
             message: message.to_string(),

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn that_a_replica_was_made_again_outlives_the_connection_that_said_so() {
+    fn replica_recreated_flag_survives_its_connection() {
         let device = DeviceId::default();
         let mut doubts = HeldResponses::default();
         assert!(matches!(doubts.classify(device, joined(true)), Verdict::Deliver(_)));

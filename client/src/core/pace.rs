@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn without_guests_copies_are_free_and_a_guest_that_comes_is_noticed_at_once() {
+    fn copies_are_unthrottled_without_guests_and_new_guest_is_noticed_immediately() {
         let mut world = World::new(200, 20_000);
         world.ops = 0;
         world.intervals(5);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_are_slowed_down_by_little_and_copies_use_what_is_left() {
+    fn copies_use_spare_capacity_and_barely_slow_guests() {
         let mut world = World::new(200, 40_000);
         world.intervals(300);
         let before = world.copied;
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_that_change_what_they_do_are_measured_again() {
+    fn guest_baseline_is_remeasured_when_workload_changes() {
         let mut world = World::new(200, 40_000);
         world.intervals(300);
         // Ten times as slow by themselves: not the copies' fault.
@@ -396,7 +396,7 @@ mod tests {
         /// Whatever guests feel and however that changes, copies go on at the floor at least, apart from pauses, and
         /// never beyond the bound while guests are about.
         #[test]
-        fn repair_always_goes_on(felt in proptest::collection::vec(
+        fn repair_never_drops_below_its_minimum_rate(felt in proptest::collection::vec(
             (0u64..2000, 0u64..10_000_000, any::<bool>(), 0usize..4), 200..400,
         )) {
             let mut governor = Governor::new(LIMITS);

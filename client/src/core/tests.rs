@@ -558,7 +558,7 @@ fn a_volume_is_attached_at_its_first_operation_and_costs_nothing_when_idle() {
 }
 
 #[test]
-fn while_meta_is_unreachable_operations_wait_and_it_is_asked_again() {
+fn operations_wait_and_retry_while_meta_is_unreachable() {
     let mut bench = Bench::new();
     bench.meta_down = true;
     bench.write(1, 0);
@@ -604,7 +604,7 @@ fn a_wait_is_reported_from_its_fifth_second_until_it_ends() {
 }
 
 #[test]
-fn a_device_of_another_cluster_is_told_apart_with_words_said_once() {
+fn device_of_another_cluster_is_detected_and_logged_once() {
     let mut bench = Bench::new();
     bench.nodes.get_mut(&device(3)).unwrap().cluster = ClusterId([7; 16]);
     bench.write(1, 0);
@@ -630,7 +630,7 @@ fn a_device_of_another_cluster_is_told_apart_with_words_said_once() {
 }
 
 #[test]
-fn with_meta_away_a_volume_whose_members_are_all_there_is_served_and_one_without_waits() {
+fn attached_volume_is_served_without_meta_and_ejection_waits_for_meta() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.nodes.get_mut(&device(3)).unwrap().cluster = ClusterId([7; 16]);
@@ -646,7 +646,7 @@ fn with_meta_away_a_volume_whose_members_are_all_there_is_served_and_one_without
 }
 
 #[test]
-fn a_silent_device_is_pinged_and_then_given_up_while_writes_go_on() {
+fn unresponsive_device_is_pinged_then_dropped_while_writes_continue() {
     let mut bench = Bench::new();
     bench.digest_error = Some(0);
     bench.write(1, 0);
@@ -674,7 +674,7 @@ fn a_silent_device_is_pinged_and_then_given_up_while_writes_go_on() {
 }
 
 #[test]
-fn what_a_device_says_it_takes_is_not_exceeded() {
+fn advertised_device_limits_are_respected() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     for number in 1..=3 {
@@ -696,7 +696,7 @@ fn what_a_device_says_it_takes_is_not_exceeded() {
 }
 
 #[test]
-fn a_newer_attachment_ends_everything_and_the_connections_go() {
+fn newer_attachment_fails_all_io_and_closes_connections() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.nodes.get_mut(&device(1)).unwrap().seal = Generation::new(9).unwrap();
@@ -714,7 +714,7 @@ fn a_newer_attachment_ends_everything_and_the_connections_go() {
 }
 
 #[test]
-fn closing_releases_the_members_and_tells_meta() {
+fn close_releases_members_and_notifies_meta() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.tell(Event::CloseVolume { volume: V });
@@ -728,7 +728,7 @@ fn closing_releases_the_members_and_tells_meta() {
 }
 
 #[test]
-fn meta_is_told_whether_the_copies_are_equal_when_a_volume_is_released() {
+fn release_reports_to_meta_whether_replicas_are_equal() {
     let replicas_equal = |bench: &Bench| match bench.asked.last() {
         Some(MetaCall::Detach { replicas_equal, .. }) => *replicas_equal,
         other => panic!("not released: {other:?}"),
@@ -753,7 +753,7 @@ fn meta_is_told_whether_the_copies_are_equal_when_a_volume_is_released() {
 }
 
 #[test]
-fn closing_what_can_not_be_served_ends_after_a_while_with_a_reply_for_everything() {
+fn closing_unservable_volume_times_out_and_completes_all_operations() {
     let mut bench = Bench::new();
     bench.refuse = true;
     bench.write(1, 0);
@@ -766,7 +766,7 @@ fn closing_what_can_not_be_served_ends_after_a_while_with_a_reply_for_everything
 }
 
 #[test]
-fn what_was_not_begun_for_a_guest_that_has_gone_takes_the_volume_from_nobody() {
+fn unstarted_io_of_departed_guest_does_not_attach() {
     let mut bench = Bench::new();
     bench.meta_down = true;
     bench.write(1, 0);
@@ -780,7 +780,7 @@ fn what_was_not_begun_for_a_guest_that_has_gone_takes_the_volume_from_nobody() {
 }
 
 #[test]
-fn a_grant_that_comes_after_the_close_is_given_back_at_once() {
+fn grant_arriving_after_close_is_released_immediately() {
     let mut bench = Bench::new();
     let request = VolumeOp::Write {
         offset: 0,
@@ -796,7 +796,7 @@ fn a_grant_that_comes_after_the_close_is_given_back_at_once() {
 }
 
 #[test]
-fn a_device_that_speaks_out_of_turn_is_given_up() {
+fn device_sending_unexpected_message_is_disconnected() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     let conn = *bench.conns.keys().next().unwrap();

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_belongs_to_the_disk_that_was_opened_with_it_last() {
+    fn name_resolves_to_most_recently_opened_disk() {
         let directory = Directory::new(2);
         directory.opened(&disk(1, "a"));
         directory.opened(&disk(2, "a"));

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_outlives_the_export_but_not_its_process() {
+    fn guest_marker_survives_export_restart_until_guest_process_exits() {
         let dir = tempfile::tempdir().unwrap();
         let start = || Host::new(&dir.path().join("sock")).unwrap();
         let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();

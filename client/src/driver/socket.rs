@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_thread_is_woken_for_room_only_when_it_waits_for_some() {
+    fn thread_wakes_on_writable_only_when_it_waits_for_it() {
         let (mine, mut peer) = UnixStream::pair().unwrap();
         let mut stream = Stream::Unix(mine);
         let mut outbox = Outbox::default();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_the_kernel_are_counted_however_they_end() {
+    fn system_calls_are_counted_regardless_of_result() {
         let (mine, mut peer) = UnixStream::pair().unwrap();
         let mut stream = Stream::Unix(mine);
         let mut outbox = Outbox::default();

@@ -72,7 +72,7 @@ fn receive_frame(stream: &mut impl Read) -> Envelope {
 }
 
 #[test]
-fn frames_go_to_every_device_and_come_back() {
+fn frames_round_trip_to_every_device() {
     let world = start();
     let nodes = [0, 1].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     // An address where nobody listens comes first.
@@ -170,7 +170,7 @@ fn a_device_on_this_machine_is_reached_over_its_unix_socket() {
 }
 
 #[test]
-fn a_refused_connection_is_told_at_once_and_garbage_ends_one() {
+fn refused_connection_is_reported_immediately_and_garbage_closes_connection() {
     let world = start();
     let dead = cairn_testkit::addresses::unused().to_string();
     world.act(connect_action(1, &[dead]));

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_so_many_volumes_are_named_and_a_closed_one_makes_room() {
+    fn per_volume_metrics_are_bounded_and_closing_frees_a_slot() {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let mut slots = Vec::from_iter((0..2 * NAMED_VOLUMES_MAX).filter_map(|_| Slot::take(&COUNT)));
         assert_eq!(slots.len(), NAMED_VOLUMES_MAX);

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_unresponsive_key_command_is_given_up() {
+    async fn unresponsive_key_command_times_out() {
         let line = ["sleep", "600"].map(String::from);
         let message = run(&line, "", Duration::from_millis(50)).await.unwrap_err();
         assert!(
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_key_command_that_is_given_up_ends_with_its_children() {
+    async fn timed_out_key_command_is_killed_with_its_children() {
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 120 & echo; wait"]).stdout(Stdio::piped());
         let mut running = KeyCommand(command.process_group(0).spawn().unwrap());

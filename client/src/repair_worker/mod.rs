@@ -184,7 +184,7 @@ mod tests {
     use crate::driver::testing::{BOUND, HOST};
 
     #[tokio::test]
-    async fn a_node_that_ends_does_not_wait_for_metadata_servers_that_say_nothing() {
+    async fn node_shutdown_does_not_wait_for_unresponsive_metadata_servers() {
         let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let core = ClientCore::new(CoreConfig {
             level: cairn_proto::level::FEATURE_LEVEL,

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_had_is_tried_again_after_a_while_for_as_long_as_it_is_wanted() {
+    fn failed_attach_is_retried_after_delay_while_task_is_assigned() {
         let mut plan = Plan::default();
         plan.update(at(0), &[task(7, 4)]);
         plan.begin(at(0)).unwrap();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_held_stays_so_when_a_new_leader_does_not_know_of_it_and_few_are_held_at_a_time() {
+    fn held_volume_is_kept_if_new_leader_omits_it_and_held_volumes_are_bounded() {
         let mut plan = Plan::default();
         let tasks: Vec<Task> = (1..=4).map(|volume| task(volume, 1)).collect();
         plan.update(at(0), &tasks);

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_discard_of_a_chunk_is_one_piece_and_its_ragged_ends_are_their_own() {
+    fn chunk_discard_is_one_piece_and_unaligned_ends_are_separate() {
         assert_eq!(spans(&AccessKind::Discard, 0, 3 * CHUNK_BYTES).len(), 3);
         let ragged = spans(&AccessKind::Discard, 512, CHUNK_BYTES);
         let lengths: Vec<u64> = ragged.iter().map(|span| span.length).collect();

@@ -168,7 +168,7 @@ impl Bench {
 }
 
 #[test]
-fn what_lies_outside_is_refused_with_message() {
+fn out_of_range_io_is_rejected_with_message() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     let refused = [
         VolumeOp::Read {
@@ -226,7 +226,7 @@ fn a_discard_of_everything_is_one_operation_per_chunk_and_few_at_a_time() {
 }
 
 #[test]
-fn zeroes_over_blank_blocks_neither_read_nor_write_even_at_their_ragged_ends() {
+fn zeroes_over_blank_blocks_need_no_io_even_at_unaligned_ends() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     bench.submit(
         1,
@@ -248,7 +248,7 @@ fn zeroes_over_blank_blocks_neither_read_nor_write_even_at_their_ragged_ends() {
 }
 
 #[test]
-fn permits_are_given_in_order_and_one_operation_always_goes() {
+fn permits_are_granted_in_order_and_one_operation_always_proceeds() {
     let limits = VolumeLimits {
         op_bytes_max: 8192,
         waiting_max: 1,
@@ -273,7 +273,7 @@ fn permits_are_given_in_order_and_one_operation_always_goes() {
 }
 
 #[test]
-fn an_error_of_one_piece_is_the_error_of_the_operation_once() {
+fn failed_piece_fails_its_operation_once() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     bench.blocks.fail = Some(OpError::Damaged);
     bench.submit(
@@ -292,7 +292,7 @@ fn an_error_of_one_piece_is_the_error_of_the_operation_once() {
 }
 
 #[test]
-fn status_tells_holes_from_data_and_starts_where_it_was_asked() {
+fn block_status_distinguishes_holes_from_data_starting_at_requested_offset() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     bench.submit(
         1,
@@ -324,7 +324,7 @@ fn status_tells_holes_from_data_and_starts_where_it_was_asked() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn the_bytes_are_those_of_the_operations_one_after_the_other(
+    fn contents_match_sequential_execution_of_operations(
         ops in prop::collection::vec((0u8..4, 0usize..64 * 512, 1usize..40 * 512, any::<u8>()), 1..24),
         unit in prop::sample::select(&[1, 512, 4096][..]),
         order in prop::collection::vec(0usize..16, 1..8),

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_comes_once_and_again_after_a_pause() {
+    fn burst_is_allowed_once_and_refills_after_pause() {
         let rates = Rates {
             iops: rate(100, 400, 30),
             ..Rates::default()
@@ -249,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_window_has_more_than_the_bucket_the_rate_and_one_operation(
+        fn no_interval_exceeds_bucket_plus_rate_plus_one_operation(
             (iops, more, seconds, mib) in (1..200u32, 1..20u32, 1..3u32, 1..50u32),
             operations in prop::collection::vec((prop_oneof![9 => Just(0), 1 => 0..5000u64], 0..2u64 << 20), 1..80),
         ) {

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_pushes_no_young_file_out_and_the_chain_runs_through_files_and_recoveries() {
+    fn audit_flood_evicts_no_recent_file_and_chain_spans_files_and_recoveries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let shares = Arc::<AuditRateLimiter>::default();
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inserted_record_does_not_pass_for_a_torn_line() {
+    fn inserted_audit_record_is_not_mistaken_for_torn_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
         for (text, is_sound) in [

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn old_backups_thin_out_and_a_missing_copy_becomes_a_problem() {
+    fn old_backups_are_thinned_and_missing_copy_raises_problem() {
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().join("own");
         let other = dir.path().join("other");

@@ -382,7 +382,7 @@ mod tests {
     use cairn_meta::state::samples;
 
     #[test]
-    fn a_survivor_reports_only_what_it_knows_to_be_committed() {
+    fn surviving_member_reports_only_known_committed_state() {
         // A server that is alone would commit all that it has.
 
         let members = [1, 2, 3].map(|id| {

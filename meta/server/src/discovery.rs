@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_news_of_a_member_counts() {
+    fn address_book_keeps_latest_address_of_a_member() {
         let mut places = AddressBook::default();
         assert_eq!(places.address(2, None), None);
         places.record(2, "new:1");

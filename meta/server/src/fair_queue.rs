@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_get_equal_time_whoever_came_first() {
+    fn callers_get_equal_time_regardless_of_arrival_order() {
         let mut turns = FairQueue::new();
         let mut order = String::new();
         (0..4).for_each(|_| turns.push('S', 3));

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_principal_has_no_bound_on_bytes_and_stays_until_it_is_revoked() {
+    async fn authenticated_connection_has_no_byte_limit_and_lasts_until_revoked() {
         let peer = identity(Role::Observer);
         let server = identity(Role::Meta);
         let (mut stream, mut served) = connect(&peer, &server).await;
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_keeps_the_bounds_of_a_unauthenticated_peer() {
+    async fn guest_role_keeps_unauthenticated_byte_limit() {
         let (mut stream, mut served) = connect(&identity(Role::Guest), &identity(Role::Meta)).await;
         stream.write_all(&[0; UNAUTHENTICATED_BYTES_MAX]).await.unwrap();
         let error = served

@@ -192,7 +192,7 @@ fn code<T: fmt::Debug>(result: Result<T, ClientError>) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_server_does_all_that_clients_and_nodes_ask() {
+async fn single_server_handles_client_and_node_requests() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     assert_eq!(code(client.create_volume(create("a")).await), Code::NotEnoughDevices);
@@ -433,7 +433,7 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_servers_go_on_without_their_leader_and_take_it_back() {
+async fn three_servers_survive_leader_loss_and_readmit_it() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     for number in 1..=3 {
@@ -523,7 +523,7 @@ async fn a_server_joins_and_another_is_removed() {
 
 /// It would count for the majority, and never vote: with one server down as well nothing could be decided any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_not_where_it_says_is_not_added() {
+async fn server_unreachable_at_its_address_is_not_added() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
@@ -546,7 +546,7 @@ async fn a_server_that_is_not_where_it_says_is_not_added() {
 
 /// A member that is needed to decide anything is not removed; one that is gone is, and then the other may go, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_which_nothing_could_be_decided_is_not_removed() {
+async fn server_needed_for_quorum_is_not_removed() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
@@ -589,7 +589,7 @@ async fn a_server_without_which_nothing_could_be_decided_is_not_removed() {
 /// A new leader takes all devices for served for a moment. A volume that it placed on one that is gone would have no
 /// replica there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_places_no_volume_on_a_device_of_which_it_has_not_heard() {
+async fn new_leader_places_no_volume_on_device_without_heartbeat() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     for number in 1..=3 {
@@ -614,7 +614,7 @@ async fn a_new_leader_places_no_volume_on_a_device_of_which_it_has_not_heard() {
 
 /// Who holds a volume hears which servers there are, as nodes do with their heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_reports_is_told_where_the_servers_are() {
+async fn report_response_lists_metadata_servers() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client();
     cluster.leader().await;
@@ -630,7 +630,7 @@ async fn whoever_reports_is_told_where_the_servers_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_is_turned_away() {
+async fn member_that_lost_its_directory_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
@@ -660,7 +660,7 @@ async fn a_member_that_lost_its_directory_is_turned_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unauthenticated_peers_and_garbage_get_nothing_and_take_nothing_down() {
+async fn unauthenticated_peers_and_garbage_are_rejected_without_harm() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     let cluster = Cluster::start(1).await;
@@ -688,7 +688,7 @@ async fn unauthenticated_peers_and_garbage_get_nothing_and_take_nothing_down() {
 /// The disk was put into another host while no metadata server led. Its new node would give it up if it were told that
 /// the former one is alive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_device_that_was_moved_is_taken_when_a_new_leader_knows_who_is_there() {
+async fn moved_device_is_accepted_once_new_leader_knows_live_nodes() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
@@ -704,7 +704,7 @@ async fn a_device_that_was_moved_is_taken_when_a_new_leader_knows_who_is_there()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_start_says_why() {
+async fn failed_start_reports_its_cause() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind(unused()).await.unwrap();
     let taken = listener.local_addr().unwrap();

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_turn_does_not_make_the_next_one_long() {
+    fn request_budget_after_a_long_turn_is_capped() {
         let mut meter = TurnMeter::new();
         for (total_ms, budget_ms) in [(1, TURN_MS), (20, 20), (900, REQUESTS_TURN_MS_MAX)] {
             meter.finish(flushing(total_ms), Time::ZERO);

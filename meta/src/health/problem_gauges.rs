@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_series_is_named_after_the_subject_or_the_volumes_and_the_rest_shares_one() {
+    fn problem_gauge_is_labelled_by_subject_or_volumes_and_others_share_one_series() {
         let subjects = |problem: Problem| {
             let counts = count([&problem].into_iter());
             Vec::from_iter(counts.keys().map(|(.., subject)| subject.to_string()))

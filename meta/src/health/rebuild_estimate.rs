@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_left_counts_what_is_not_compared_yet_and_what_waits_for_its_turn() {
+    fn rebuild_estimate_includes_uncompared_and_queued_replicas() {
         const GIB: u64 = 1 << 18;
         let mut running = Repair {
             index: GroupIndex(0),

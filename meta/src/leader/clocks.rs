@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_overrules_the_leader_and_without_one_nothing_ends_early() {
+    fn majority_clock_overrules_leader_and_nothing_expires_early_without_majority() {
         for (days, wrong) in [([7, 5, 5], "1 is 172800 s ahead"), ([5, 3, 5], "2 is 172800 s behind")] {
             let clocks = of_three(&days);
             assert_eq!((clocks.stamp_ms(), clocks.expiry_ms()), (5 * DAY, 5 * DAY));

@@ -218,7 +218,7 @@ mod tests {
     use crate::state::volumes::labels::tests::update;
 
     #[test]
-    fn known_corruption_refuses_fewer_replicas_by_each_way() {
+    fn known_corruption_blocks_every_way_to_reduce_replicas() {
         let mut rig = Rig::new(3);
         rig.apply(create_with(3));
         rig.apply(profile(3));

@@ -321,14 +321,14 @@ mod tests {
     }
 
     #[test]
-    fn retries_slow_down() {
+    fn delivery_retries_back_off() {
         let mut rig = rig(&[("pulse", ReceiverKind::Heartbeat)]);
         let attempts = deliver(&mut rig, 120, |_| Some(Err("refused".into())));
         assert_eq!(attempts.len(), 7, "after 0, 1, 3, 7, 15, 31 and 63 s");
     }
 
     #[test]
-    fn without_a_leader_heartbeats_stop_and_a_follower_sends_no_leader() {
+    fn leaderless_cluster_stops_heartbeats_and_follower_sends_no_leader_alert() {
         let mut rig = rig(&[("hook", ReceiverKind::Webhook), ("pulse", ReceiverKind::Heartbeat)]);
         assert_eq!(deliver(&mut rig, 30, accept), ["pulse"; 3]);
         rig.elect(0);

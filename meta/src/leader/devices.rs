@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inventory_is_requested_again_when_it_or_what_is_needed_of_it_has_changed() {
+    fn inventory_is_requested_again_when_it_or_its_requirements_change() {
         let mut tracked = Leader::default();
         let id = DeviceId::default();
         let stamp = |digest, deletions, releases| InventoryStamp {

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_that_a_long_list_hides_does_not_end() {
+    fn problem_hidden_by_list_limit_stays_open() {
         let count = PROBLEMS_PER_CODE_MAX as u8 + 8;
         let mut rig = rig(count);
         rig.stop_node(count);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_leader_records_a_long_time_without_one() {
+    fn next_leader_records_long_leaderless_period() {
         let mut rig = rig(3);
         for (seconds, expected) in [(10, vec![]), (60, vec!["+no-leader", "-no-leader"])] {
             rig.elect(0);

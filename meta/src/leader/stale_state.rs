@@ -257,7 +257,7 @@ mod tests {
     use crate::state::tests::{Fixture, attach, device};
 
     #[test]
-    fn a_snapshot_of_a_running_guest_shows_that_a_state_is_old() {
+    fn snapshot_of_running_guest_reveals_stale_state() {
         let mut fixture = Fixture::with_volume();
         fixture.apply(attach("v", 1, false)).unwrap();
         let held = HeldGroup {

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_sends_what_follows_on_what_is_committed() {
+    fn append_that_contradicts_committed_log_is_detected() {
         for fine in [
             append((20, 5), &[(21, 5), (22, 7)]),
             append((23, 6), &[]),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn members_acknowledge_only_what_there_is() {
+    fn members_can_acknowledge_only_existing_entries() {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgAppendResponse);
         (message.term, message.index) = (7, 23);

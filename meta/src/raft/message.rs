@@ -284,7 +284,7 @@ mod tests {
         }
 
         #[test]
-        fn nonsense_is_refused_without_a_panic(mut bytes: Vec<u8>) {
+        fn garbage_message_is_rejected_without_panic(mut bytes: Vec<u8>) {
             let _ = decode_message(&bytes);
             if bytes.len() > 2 {
                 (bytes[0], bytes[1]) = (MESSAGE_FORMAT, 1);

@@ -451,12 +451,12 @@ fn storm(seed: u64, fault: Option<fn(&MemoryLogStore) -> MemoryLogStore>) {
 }
 
 #[test]
-fn reads_see_every_acknowledged_write_through_any_storm() {
+fn reads_see_every_acknowledged_write_under_random_faults() {
     (1..=12).for_each(|seed| storm(seed, None));
 }
 
 #[test]
-fn one_seed_gives_one_trace() {
+fn same_seed_gives_same_trace() {
     let run = |seed| {
         let mut world = World::new(3, seed);
         world.loss = 5;
@@ -497,7 +497,7 @@ fn a_follower_that_fell_behind_gets_a_snapshot() {
 }
 
 #[test]
-fn members_come_and_go() {
+fn members_can_be_added_and_removed() {
     let mut world = World::new(3, 1);
     world.init();
     (2..60).for_each(|value| world.write(value));
@@ -573,7 +573,7 @@ fn a_leader_hands_over_before_it_is_removed() {
 }
 
 #[test]
-fn a_member_that_lost_its_directory_is_not_taken_for_the_old_one() {
+fn member_that_lost_its_directory_is_not_mistaken_for_old_one() {
     let mut world = World::new(3, 1);
     world.init();
     world
@@ -592,7 +592,7 @@ fn a_member_that_lost_its_directory_is_not_taken_for_the_old_one() {
 }
 
 #[test]
-fn a_read_sees_what_was_committed_and_a_deposed_leader_gives_none() {
+fn read_sees_committed_state_and_deposed_leader_serves_none() {
     let mut world = World::new(3, 1);
     world.init();
     let old = world.await_leader();
@@ -621,7 +621,7 @@ fn a_read_sees_what_was_committed_and_a_deposed_leader_gives_none() {
 }
 
 #[test]
-fn a_leader_that_is_to_stop_hands_over_at_once() {
+fn stopping_leader_transfers_leadership_immediately() {
     let mut world = World::new(3, 1);
     world.init();
     let leader = world.await_leader();
@@ -662,7 +662,7 @@ fn proposals_in_flight_are_bounded_and_share_flushes() {
 
 /// An entry that can't be read would stop every member, and again at each start.
 #[test]
-fn a_text_of_any_length_is_refused_with_words_and_stops_nobody() {
+fn oversized_text_is_rejected_with_message_and_stops_no_member() {
     let mut world = World::new(3, 1);
     world.init();
     let long = || "x".repeat(5000);
@@ -734,7 +734,7 @@ fn a_failed_flush_stops_the_node_and_no_dependent_message_leaves_it() {
 /// Each would end the process if Raft saw it, or does no harm. A member may lie about the future, so the group may lose
 /// its leader; what is committed stays.
 #[test]
-fn no_message_of_a_member_ends_another_one() {
+fn no_peer_message_crashes_a_member() {
     use ::raft::eraftpb::{Entry, Message, MessageType};
     const KINDS: [MessageType; 11] = [
         MessageType::MsgAppend,
@@ -790,7 +790,7 @@ fn no_message_of_a_member_ends_another_one() {
 }
 
 #[test]
-fn nonsense_and_misdirected_messages_change_nothing() {
+fn garbage_and_misdirected_messages_change_nothing() {
     let mut world = World::new(3, 1);
     world.init();
     let node = world.nodes.get_mut(&1).unwrap();

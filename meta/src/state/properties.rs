@@ -346,7 +346,7 @@ proptest! {
     }
 
     #[test]
-    fn nonsense_is_refused_without_a_panic(bytes: Vec<u8>, tag in 0..17u8) {
+    fn garbage_command_is_rejected_without_panic(bytes: Vec<u8>, tag in 0..17u8) {
         let _ = Logged::decode(&bytes);
         let _ = State::decode(&bytes);
         let header = [&[COMMAND_FORMAT][..], &FEATURE_LEVEL.0.to_le_bytes(), &[0; 9], &[tag, 0]];
@@ -356,7 +356,7 @@ proptest! {
     /// Checks that replacing a lost member of a replica group with a spare changes neither the in-sync set nor the
     /// record of the last in-sync set that had a write quorum, whatever membership changes clients make in between.
     #[test]
-    fn a_replacement_leaves_alone_what_counts(story in any_scenario()) {
+    fn replacing_lost_member_preserves_in_sync_and_rescue_sets(story in any_scenario()) {
         let mut fixture = Fixture::new(6);
         let mut epoch = Epoch(1);
         for mut command in story {
@@ -378,7 +378,7 @@ proptest! {
     /// Checks that identical commands give byte-identical state, even with a snapshot and restore in between. The
     /// invariants must hold after each command, and group epochs and the volumes' fencing tokens must never decrease.
     #[test]
-    fn any_commands_give_one_state(commands in proptest::collection::vec(any_command(), 0..60), cut in 0..60usize) {
+    fn apply_is_deterministic(commands in proptest::collection::vec(any_command(), 0..60), cut in 0..60usize) {
         let mut direct = Fixture::new(4);
         let mut restored = Fixture::new(4);
         let mut outcomes = vec![];

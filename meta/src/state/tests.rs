@@ -116,7 +116,7 @@ impl Fixture {
 }
 
 #[test]
-fn nothing_happens_before_the_cluster_has_its_id() {
+fn commands_are_refused_before_cluster_has_its_id() {
     let mut fixture = Fixture(State::new(BTreeMap::new()));
     assert_eq!(fixture.refused(create("v", GIB)), ErrorCode::NotReady);
     fixture
@@ -219,7 +219,7 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
 }
 
 #[test]
-fn generations_only_grow_and_the_last_holder_alone_counts() {
+fn generations_are_monotonic_and_only_last_holder_counts() {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
     let granted = |outcome| match outcome {
@@ -288,7 +288,7 @@ fn a_configuration_changes_by_compare_and_set_on_generation_and_epoch() {
 }
 
 #[test]
-fn a_repetition_of_what_a_newer_holder_has_changed_is_refused() {
+fn retried_change_is_refused_after_newer_holder_changed_config() {
     let mut fixture = Fixture::new(4);
     fixture.apply(create("v", GIB)).unwrap();
     fixture.apply(attach("v", 1, false)).unwrap();
@@ -352,7 +352,7 @@ fn a_configuration_that_breaks_a_rule_is_refused() {
 }
 
 #[test]
-fn the_rescue_set_is_the_last_one_with_a_quorum_until_there_is_one_again() {
+fn rescue_set_is_last_quorum_until_quorum_returns() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {
@@ -376,7 +376,7 @@ fn the_rescue_set_is_the_last_one_with_a_quorum_until_there_is_one_again() {
 }
 
 #[test]
-fn a_device_formatted_anew_is_another_member() {
+fn reformatted_device_is_a_different_member() {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
     let anew = DeviceId {
@@ -437,7 +437,7 @@ fn one_device_is_served_by_one_node() {
 }
 
 #[test]
-fn a_device_that_says_less_than_it_did_has_forgotten_something() {
+fn device_reporting_a_lower_commit_has_lost_data() {
     let mut fixture = Fixture::new(3);
     let report = DeviceReport {
         id: device(1),
@@ -521,7 +521,7 @@ fn too_few_devices_are_counted_in_the_error() {
 }
 
 #[test]
-fn copies_stand_as_far_apart_as_they_can() {
+fn replicas_are_placed_in_most_distant_failure_domains() {
     let mut fixture = Fixture::new(0);
     for number in 1..=6u8 {
         // Two racks of three hosts each, in one room.
@@ -568,7 +568,7 @@ fn replica_sets_are_few_and_load_is_even() {
 }
 
 #[test]
-fn bounds_hold() {
+fn state_limits_are_enforced() {
     let mut fixture = Fixture::new(3);
     let addresses = vec!["a:1".to_string(); ADDRESSES_MAX + 1];
     let many = DeviceRegistration {
@@ -616,7 +616,7 @@ fn later_formats_and_unknown_tags_are_refused_with_message() {
 }
 
 #[test]
-fn a_repair_worker_gives_way_to_everybody_and_takes_from_nobody_who_may_live() {
+fn repair_worker_yields_to_all_clients_and_preempts_no_live_holder() {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
     let repair = |client, displace| Attach {
@@ -658,7 +658,7 @@ fn a_repair_worker_gives_way_to_everybody_and_takes_from_nobody_who_may_live() {
 }
 
 #[test]
-fn an_attachment_that_was_asked_for_long_ago_takes_nothing_from_who_came_since() {
+fn stale_attach_request_does_not_preempt_newer_holder() {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
     let after = |client, generation| Attach {
@@ -678,7 +678,7 @@ fn an_attachment_that_was_asked_for_long_ago_takes_nothing_from_who_came_since()
 }
 
 #[test]
-fn the_encoding_of_commands_does_not_change() {
+fn command_encoding_is_stable() {
     // One byte more or less here means that older members can't read the log any more: use `#[since]`.
     let attach = Attach {
         volume: VolumeRef::Id(VolumeId(0x0102)),
@@ -712,7 +712,7 @@ fn the_encoding_of_commands_does_not_change() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_told_apart_from_a_foreign_one() {
+fn damaged_snapshot_is_distinguished_from_foreign_one() {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
     let bytes = fixture.0.encode();

@@ -107,7 +107,7 @@ mod tests {
     use crate::admin;
 
     #[test]
-    fn a_message_has_all_its_keys_in_order() {
+    fn json_has_all_keys_of_a_message_in_order() {
         let repair = admin::Repair {
             incarnation: u64::MAX,
             node_id: Some(0),

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_control_character_gets_through() {
+    fn control_characters_are_filtered_out() {
         let text = FreeText("ä\x1b[2J\r\n\u{9b}\u{202e}");
         assert_eq!(text.to_line(), "ä?[2J????");
         assert_eq!(text.escaped(), "ä\\u001b[2J\\u000d\n\\u009b\\u202e");

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_start_happens_at_the_change_and_a_repeated_one_once() {
+    fn dst_gap_fires_at_the_transition_and_dst_overlap_fires_once() {
         let berlin = cadence("Europe/Berlin", 150, DAY_MS);
         assert_starts(
             &berlin,
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_at_midnight_by_half_an_hour_and_by_a_day_are_followed() {
+    fn cadence_handles_midnight_half_hour_and_whole_day_offset_changes() {
         assert_starts(
             &cadence("America/Sao_Paulo", 0, DAY_MS),
             &["2017-10-14T03:00:00Z", "2017-10-15T03:00:00Z", "2017-10-16T02:00:00Z"],
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn weeks_and_hours_are_counted_from_the_start() {
+    fn weekly_and_hourly_intervals_are_anchored_to_start_time() {
         let saturdays = cadence("America/New_York", 5 * 1440 + 120, WEEK_MS);
         assert_starts(&saturdays, &["2026-03-07T07:00:00Z", "2026-03-14T06:00:00Z"]);
         assert_starts(

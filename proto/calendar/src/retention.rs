@@ -157,7 +157,7 @@ mod tests {
 
     /// restic#2233
     #[test]
-    fn days_are_those_of_the_zone_also_when_its_offset_changes() {
+    fn retention_days_follow_the_time_zone_across_offset_changes() {
         let rules = TimeRules {
             daily: 9,
             ..rules("2026-04-01T00:00:00Z")
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn doubt_about_the_time_deletes_nothing() {
+    fn retention_deletes_nothing_when_the_clock_is_uncertain() {
         let sure = TimeRules {
             daily: 1,
             ..rules("2026-01-10T12:00:00Z")

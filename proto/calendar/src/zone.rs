@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn local_time_never_goes_back() {
+    fn local_time_is_monotonic() {
         let zone = Zone::named("Europe/Berlin").unwrap();
         let change_ms = unix_ms("2026-10-25T01:00:00Z");
         let before = zone.reached(change_ms - 1);

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_counted_is_served_and_garbage_ends_only_its_connection() {
+    async fn metrics_are_served_and_garbage_closes_only_its_connection() {
         let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         metrics::counter!("cairn_metrics_test_total").increment(3);
         let garbage = send_request(server.local_addr(), b"\x00\xff\r\n\r\n").await;

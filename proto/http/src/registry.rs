@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_counted_is_published_as_a_histogram_with_cumulative_buckets() {
+    fn histogram_is_published_with_cumulative_buckets() {
         let registry = Registry::default();
         metrics::with_local_recorder(&registry, || {
             // Two threads, and one of them again.

@@ -470,7 +470,7 @@ fn receive(head: &[u8], data: Bytes) -> Result<Envelope, FrameError> {
 
 proptest! {
     #[test]
-    fn every_message_survives_the_wire(envelope in envelope()) {
+    fn every_message_round_trips(envelope in envelope()) {
         let frame = envelope.encode();
         let data: Bytes = frame.data.concat().into();
         prop_assert_eq!(frame.len(), frame.head.len() + data.len());
@@ -495,7 +495,7 @@ proptest! {
 
     /// The CRC keeps damage out; this keeps out a peer that computes the right CRC over nonsense.
     #[test]
-    fn nonsense_with_a_right_crc_is_an_error_or_a_message_but_never_a_panic(
+    fn garbage_with_valid_crc_never_panics_the_decoder(
         kind in prop_oneof![1..0x40u8, any::<u8>()],
         control in proptest::collection::vec(prop_oneof![3 => Just(0u8), 1 => any::<u8>()], 0..300),
         data_blocks in 0..3usize,
@@ -592,7 +592,7 @@ fn the_largest_messages_fit_the_frame() {
 }
 
 #[test]
-fn a_header_that_asks_for_too_much_is_refused_before_anything_is_read() {
+fn oversized_header_is_rejected_before_reading_the_payload() {
     let good = Envelope::new(Correlation(1), Message::Ping(Empty)).encode().head;
     let with = |place: usize, value: u32| {
         let mut head: [u8; FRAME_HEADER_BYTES] = *good.first_chunk().unwrap();
@@ -630,7 +630,7 @@ fn the_crc_covers_the_channel() {
 
 /// The layout is final: these bytes may never change.
 #[test]
-fn the_layout_on_the_wire_is_final() {
+fn wire_layout_is_stable() {
     let holder = Holder {
         volume: VolumeId(0x0102_0304_0506_0708),
         generation: Generation::new(0x0a0b).unwrap(),
@@ -663,7 +663,7 @@ fn the_layout_on_the_wire_is_final() {
 }
 
 #[test]
-fn the_layout_of_a_copied_hole_is_final_and_it_is_a_hole() {
+fn copied_hole_has_stable_layout_and_decodes_as_hole() {
     let holder = Holder {
         volume: VolumeId(7),
         generation: Generation::new(3).unwrap(),
@@ -713,7 +713,7 @@ fn the_layout_of_a_copied_hole_is_final_and_it_is_a_hole() {
 }
 
 #[test]
-fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
+fn fetch_has_stable_layout_and_bounded_address() {
     let holder = Holder {
         volume: VolumeId(7),
         generation: Generation::new(3).unwrap(),
@@ -785,7 +785,7 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
 }
 
 #[test]
-fn the_layout_of_told_damage_is_final_and_says_where() {
+fn damage_report_has_stable_layout_and_carries_location() {
     let damaged = Damaged {
         holder: Holder {
             volume: VolumeId(7),

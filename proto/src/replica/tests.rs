@@ -26,7 +26,7 @@ fn take(rules: &mut ReplicaRules, now: Time, generation: u32) {
 }
 
 #[test]
-fn only_the_open_generation_is_served() {
+fn replica_serves_only_the_open_generation() {
     let mut rules = fresh();
     assert_eq!(rules.admit(holder(1)), Err(Refusal::NotSealed));
     take(&mut rules, at(0), 2);
@@ -66,7 +66,7 @@ fn a_seal_waits_for_writes_that_were_accepted_before_it() {
 }
 
 #[test]
-fn a_seal_waits_until_the_older_holders_grant_has_run_out() {
+fn seal_waits_for_the_previous_read_grant_to_expire() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
     assert!(rules.grant(at(100), holder(1)));
@@ -96,7 +96,7 @@ fn a_release_ends_the_grant_and_none_is_given_after_it() {
 }
 
 #[test]
-fn a_release_of_somebody_else_ends_nothing() {
+fn release_by_another_holder_does_not_end_the_grant() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
     rules.release(holder(1));
@@ -109,7 +109,7 @@ fn a_release_of_somebody_else_ends_nothing() {
 }
 
 #[test]
-fn a_grant_that_nobody_waited_for_still_holds_back_the_one_after() {
+fn unexpired_grant_also_delays_the_second_next_seal() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
     assert!(rules.grant(at(0), holder(1)));
@@ -125,7 +125,7 @@ fn a_grant_that_nobody_waited_for_still_holds_back_the_one_after() {
 }
 
 #[test]
-fn after_a_restart_no_seal_is_answered_for_the_time_of_a_grant() {
+fn seals_wait_one_grant_period_after_restart() {
     let start = at(5000);
     let mut rules = ReplicaRules::new(start, GRANT, [(VOLUME, holder(2).generation)]);
     assert_eq!(rules.seal(holder(1)), SealStep::Fenced(holder(2).generation));

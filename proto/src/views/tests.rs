@@ -17,7 +17,7 @@ fn rolled_back() -> ViewTable {
 }
 
 #[test]
-fn a_deleted_snapshot_with_two_children_stays_until_one_line_is_gone() {
+fn deleted_snapshot_with_two_children_stays_until_one_branch_is_gone() {
     let table = rolled_back().delete(Layer(0)).unwrap();
     assert_eq!(
         format!("{table:?}"),
@@ -33,7 +33,7 @@ fn a_deleted_snapshot_with_two_children_stays_until_one_line_is_gone() {
 }
 
 #[test]
-fn changes_that_do_not_fit_are_refused() {
+fn invalid_view_changes_are_rejected() {
     let table = rolled_back();
     for number in [Layer(4), Layer::HEAD] {
         assert_eq!(table.snapshot(number, v(40)), Err(TableError::StaleNumber(number)));
@@ -68,7 +68,7 @@ fn changes_that_do_not_fit_are_refused() {
 }
 
 #[test]
-fn a_table_with_a_changed_byte_is_refused_or_takes_every_change() {
+fn corrupted_view_table_is_rejected_or_stays_usable() {
     let table = rolled_back()
         .delete(Layer(3))
         .unwrap()
@@ -96,7 +96,7 @@ fn a_table_with_a_changed_byte_is_refused_or_takes_every_change() {
 proptest! {
     /// Step `n` writes version `n` into the head. A plain map says which versions each kept view must show.
     #[test]
-    fn no_change_alters_what_a_kept_view_shows(steps in prop::collection::vec((0..6u8, any::<usize>()), 0..30)) {
+    fn view_changes_preserve_retained_contents(steps in prop::collection::vec((0..6u8, any::<usize>()), 0..30)) {
         let mut table = ViewTable::default();
         let mut shown = BTreeMap::from([(Layer(0), Vec::new())]);
         let mut stored = Vec::new();

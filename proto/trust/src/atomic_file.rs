@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rewritten_file_keeps_its_mode_and_its_link() {
+    fn rewritten_file_keeps_its_mode_and_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
         let mode = || fs::metadata(&file).unwrap().mode() & 0o777;

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_come_back_and_no_byte_of_a_certificate_can_be_changed() {
+    fn certificate_claims_round_trip_and_every_byte_is_signed() {
         let claims = Claims {
             tenants: vec!["a".into(), "b".into()],
             volumes: vec![VolumeId(7)],

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_survives_its_text_form_and_a_typing_error_is_noticed() {
+    fn chap_secret_round_trips_and_typos_are_detected() {
         let text = ChapSecret::generate().to_text();
         assert_eq!(format!("{}\n", *text).parse::<ChapSecret>().unwrap().to_text(), text);
         let other = if &text[12..13] == "A" { "B" } else { "A" };

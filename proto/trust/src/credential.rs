@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_written_and_refused_with_a_line_of_another_file() {
+    fn credential_file_round_trips_and_rejects_a_spliced_line() {
         let text = credential(1).text();
         let other = credential(2).text();
         assert_eq!(Credential::parse(text.as_bytes()).unwrap().text(), text);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_quotes_no_secret() {
+    fn credential_error_does_not_leak_secrets() {
         let broken = credential(1).text().replace("\nkey = \"", "\nkey = ");
         assert_eq!(
             Credential::parse(broken.as_bytes()).unwrap_err(),

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_depends_on_the_cluster_and_the_name() {
+    fn password_secret_depends_on_cluster_and_name() {
         let verifier =
             |cluster, name, password| SignInSecret::derive(ClusterId([cluster; 16]), name, password).verifier();
         let anna = verifier(1, "anna", "correct horse battery");

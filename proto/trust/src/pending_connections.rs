@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_has_a_grace_in_a_flood_that_speaks() {
+    fn new_connection_gets_a_grace_period_during_an_active_flood() {
         let mut pending = PendingConnections::default();
         let honest = 1000;
         let displacer = (0..2000).find(|key| {

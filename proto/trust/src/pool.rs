@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greedy_owners_leave_room_and_idle_ones_are_forgotten() {
+    fn pool_limits_greedy_owners_and_evicts_idle_ones() {
         let pool = Pool::new(64);
         let grab = |owner| Vec::from_iter(std::iter::from_fn(|| pool.share(owner).try_charge(1)));
         let held = [1, 2, 3].map(grab);

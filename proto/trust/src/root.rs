@@ -77,7 +77,7 @@ mod tests {
     use crate::{Authority, Claims, Identity, Role, TrustError};
 
     #[test]
-    fn a_process_takes_each_step_once_and_never_goes_back() {
+    fn root_rotation_steps_apply_once_and_never_revert() {
         let [old, new] = [1, 2].map(|byte| Authority::new(ClusterId([1; 16]), &ClusterKey([byte; 32])));
         let claims = Claims::new("a", &[Role::Node]);
         let file = old.issue(&claims, &[]);

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_file_that_others_can_neither_read_nor_change_is_read() {
+    fn secret_file_must_be_inaccessible_to_other_users() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         fs::write(&path, "it").unwrap();

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_subjects_is_bounded_and_releases_nobody() {
+    fn throttle_table_is_bounded_and_a_flood_unblocks_no_subject() {
         let mut throttle = Throttle::new(2);
         for _ in 0..2 {
             assert_eq!(throttle.charge("a", START), Ok(()));

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_many_requests_in_hand_does_not_look() {
+    fn no_busy_poll_with_many_requests_in_flight() {
         let mut poll = BusyPoll::up_to(us(200));
         poll.record_wait(us(5));
         let windows = [0, 8, 9].map(|requests| poll.window(Time::ZERO, requests));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_processor_that_others_need_is_left_to_them() {
+    fn busy_poll_yields_a_contended_cpu() {
         let mut poll = BusyPoll::up_to(us(200));
         poll.record_wait(us(5));
         let now = Time::from_nanos(7);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_to_a_slow_device_does_not_look() {
+    fn no_busy_poll_for_writes_to_a_slow_device() {
         let mut poll = BusyPoll::up_to(us(200));
         poll.record_wait(us(5));
         let now = Time::from_nanos(7);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn where_others_always_need_the_processor_it_is_tried_once_a_second() {
+    fn busy_poll_on_a_contended_cpu_is_retried_once_a_second() {
         let mut poll = BusyPoll::up_to(us(200));
         poll.record_wait(us(5));
         let mut now = Time::ZERO;

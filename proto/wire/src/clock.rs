@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_does_not_go_back() {
+    fn clock_is_monotonic() {
         let first = now();
         assert!(first > Time::ZERO);
         assert!(now() >= first);

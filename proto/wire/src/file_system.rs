@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_path_is_no_transient_fault() {
+    fn wrong_path_is_not_a_transient_error() {
         let classes = |errno: Errno| [is_full, is_exhausted, is_transient].map(|is_class| is_class(&errno.into()));
         assert_eq!(classes(Errno::NOSPC), [true; 3]);
         assert_eq!(classes(Errno::DQUOT), [true; 3]);

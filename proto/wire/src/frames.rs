@@ -269,7 +269,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cut(cut in prop_oneof![60usize..200, 1000usize..300_000]) {
+        fn frames_decode_across_any_split(cut in prop_oneof![60usize..200, 1000usize..300_000]) {
             let frames = frames();
             let bytes: Vec<u8> = frames.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
             let got = feed(&bytes, cut).unwrap();
@@ -283,13 +283,13 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_an_error_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 64..300), cut in 1usize..99) {
+        fn garbage_is_rejected_without_panic(bytes in prop::collection::vec(any::<u8>(), 64..300), cut in 1usize..99) {
             prop_assert!(feed(&bytes, cut).is_err());
         }
     }
 
     #[test]
-    fn long_frames_that_follow_each_other_go_nearly_straight_into_their_own_memory() {
+    fn consecutive_large_frames_are_received_with_little_copying() {
         let frames = frames();
         let long = &frames[4].1;
         let short = &frames[2].1;
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn direct_buffers_stage_little_more_than_the_heads() {
+    fn direct_buffers_stage_little_more_than_frame_headers() {
         let frames = frames();
         let bytes: Vec<u8> = frames.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
         let mut reader = FrameReader::new(STAGE_BYTES);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_waits_for_memory_and_may_be_refused_before_it_takes_any() {
+    fn frame_waits_for_memory_and_can_be_rejected_before_allocation() {
         let (_, bytes) = &frames()[1];
         let mut reader = FrameReader::<BlockBuf>::new(STAGE_BYTES);
         reader.spare_buffers()[1][..200].copy_from_slice(&bytes[..200]);

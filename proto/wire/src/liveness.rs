@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_vital_thread_must_turn_and_one_device() {
+    fn liveness_requires_every_vital_thread_and_at_least_one_device() {
         let first = ThreadLiveness::register_essential();
         let second = ThreadLiveness::register_essential();
         let device = ThreadLiveness::register_device();

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_listens_everywhere_is_found_at_addresses_of_this_machine_only() {
+    fn wildcard_listener_matches_only_local_addresses() {
         let tcp = TcpListener::bind("0.0.0.0:0").unwrap();
         let address = tcp.local_addr().unwrap();
         let _local = listen_local(address).unwrap();

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_no_piece() {
+    fn empty_push_adds_no_outbox_entry() {
         let mut outbox = Outbox::default();
         outbox.push_small(&[]);
         outbox.push(Bytes::new());
@@ -202,7 +202,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_pushed_comes_out_in_order_however_it_is_written(
+        fn outbox_preserves_order_across_partial_writes(
             pieces in prop::collection::vec((any::<bool>(), prop::collection::vec(any::<u8>(), 0..200)), 0..20),
             writes in prop::collection::vec(1usize..97, 1..9),
         ) {

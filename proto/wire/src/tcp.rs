@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_is_sent_is_held_back() {
+    fn disable_send_delay_sets_nodelay_and_replaces_bbr() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         if set_tcp_congestion(&socket, "bbr").is_err() {

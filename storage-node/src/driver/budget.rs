@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_counts_until_its_last_share_is_gone() {
+    fn memory_is_charged_until_its_last_reference_is_dropped() {
         let mut budget = Budget::new(2 * BLOCK_BYTES);
         let who = ConnId(1);
         let first = Bytes::from(budget.allocate(who, &budget.share(None), BLOCK_BYTES).unwrap());

@@ -484,7 +484,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn frames_come_out_as_they_went_in_however_they_are_cut(
+        fn frames_round_trip_across_any_split(
             sizes in prop::collection::vec(0u32..20, 1..12),
             chunks in prop::collection::vec(1usize..30_000, 1..6),
         ) {
@@ -506,7 +506,7 @@ mod tests {
         }
 
         #[test]
-        fn pieces_go_out_in_order_however_they_are_taken(
+        fn send_preserves_order_across_partial_writes(
             sizes in prop::collection::vec(0u32..3, 1..8),
             counts in prop::collection::vec(1usize..5000, 1..5),
         ) {
@@ -531,7 +531,7 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_refused_and_never_panics(garbage in prop::collection::vec(any::<u8>(), 0..5000)) {
+        fn garbage_input_is_rejected_without_panic(garbage in prop::collection::vec(any::<u8>(), 0..5000)) {
             let mut budget = Budget::new(1 << 20);
             for trust in [TrustLevel::Unauthenticated, TrustLevel::HelloAccepted, TrustLevel::Holder] {
                 let mut inbox = Inbox::new();
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_sent_when_the_connection_ends_is_forgotten() {
+    fn pending_sends_are_dropped_on_close() {
         let mut outgoing = SendState::default();
         outgoing.push(Time::ZERO, write(1, 1).encode());
         let waiting = outgoing.bytes();
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_sealed_no_volume_gets_no_memory() {
+    fn connection_without_a_sealed_volume_gets_no_memory() {
         for trust in [TrustLevel::Unauthenticated, TrustLevel::HelloAccepted] {
             let mut inbox = Inbox::new();
             inbox.raise_trust(trust);
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_stalled_when_it_has_memory_and_little_comes() {
+    fn frame_that_holds_memory_but_arrives_slowly_counts_as_stalled() {
         let mut inbox = Inbox::new();
         let limits = DriverLimits::default();
         inbox.raise_trust(TrustLevel::Holder);
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn without_memory_a_frame_waits_and_is_not_late() {
+    fn frame_waiting_for_memory_does_not_time_out() {
         let mut inbox = Inbox::new();
         inbox.raise_trust(TrustLevel::Holder);
         let mut budget = Budget::new(BLOCK_BYTES);
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_that_does_not_end_is_late() {
+    fn incomplete_frame_header_times_out() {
         let mut inbox = Inbox::new();
         let mut budget = Budget::new(BLOCK_BYTES);
         assert!(!inbox.is_late(Time::MAX, &DriverLimits::default()), "nothing has begun");

@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn without_direct_io_a_file_is_flushed_whatever_the_operator_says() {
+    fn file_without_direct_io_is_flushed_regardless_of_setting() {
         let dir = tempfile::tempdir().unwrap();
         let place = DevicePath {
             volatile_cache: Some(false),
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_belongs_to_one_process() {
+    fn device_is_locked_exclusively_by_one_process() {
         let dir = tempfile::tempdir().unwrap();
         let place = path(&dir, "device", Some(64 << 20));
         let first = DeviceFile::open(&place).unwrap();
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_free_when_it_is_closed_though_the_kernel_still_has_its_file() {
+    fn closing_device_releases_lock_even_if_kernel_still_holds_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let place = path(&dir, "device", Some(64 << 20));
         let device = DeviceFile::open(&place).unwrap();
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_device_is_refused_with_message() {
+    fn non_device_path_is_rejected_with_message() {
         let dir = tempfile::tempdir().unwrap();
         let error = DeviceFile::open(&path(&dir, "none", None)).unwrap_err();
         assert!(error.to_string().contains("does not exist"), "{error}");
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_gone_is_not_replaced_by_a_file() {
+    fn missing_disk_is_not_replaced_by_a_file() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("disks");
         std::os::unix::fs::symlink("/dev", &link).unwrap();
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_that_can_not_be_read_hides_no_good_superblock() {
+    fn unreadable_sector_does_not_hide_a_good_superblock() {
         let geometry = DiskGeometry {
             blocks: 1024,
             volatile_cache: true,
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn something_else_on_it_is_named() {
+    fn foreign_content_on_device_is_identified() {
         let dir = tempfile::tempdir().unwrap();
         let place = path(&dir, "device", Some(4 << 20));
         drop(DeviceFile::open(&place).unwrap());

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_tried_when_it_was_left_alone_for_a_while_unless_that_is_no_use() {
+    fn failed_disk_is_retested_after_a_delay_unless_error_is_permanent() {
         let failed = |errno| Some(DiskError { errno });
         let at = Time::from_nanos;
         let mut trial = DiskTest::default();

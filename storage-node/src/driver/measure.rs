@@ -78,9 +78,9 @@ mod tests {
     use crate::driver::IoEngineSetting;
     use crate::for_each_engine;
 
-    for_each_engine!(the_writes_spare_the_marks_and_files_are_left_alone);
+    for_each_engine!(write_benchmark_spares_reserved_blocks_and_skips_files);
 
-    fn the_writes_spare_the_marks_and_files_are_left_alone(setting: IoEngineSetting) {
+    fn write_benchmark_spares_reserved_blocks_and_skips_files(setting: IoEngineSetting) {
         let named = tempfile::NamedTempFile::new().unwrap();
         let blocks = 512;
         named.as_file().set_len(blocks * BLOCK_BYTES as u64).unwrap();

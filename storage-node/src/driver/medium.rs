@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_disk_that_names_its_speed_is_a_hard_disk() {
+    fn disk_is_hard_disk_only_if_it_reports_rotation_rate() {
         let of_rate = |rate: u16| parse(&[[0, 0xb1], [0, 0x3c], rate.to_be_bytes()].concat());
         assert_eq!(
             [0, 1, 7200].map(of_rate),

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_found_to_the_last_block() {
+    fn preallocation_finds_free_space_to_the_last_block() {
         for room in [0, 1, 7, 500, 999, 1000] {
             let taken = Cell::new(300);
             let take = |blocks: Range<u64>| {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_takes_the_room_that_was_promised_and_no_more() {
+    fn file_preallocates_exactly_the_promised_space() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(64 << 20).unwrap();
         let file = OwnedFd::from(file);

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_change_and_an_implausible_profile_are_logged_once_and_not_too_often() {
+    fn large_or_implausible_profile_changes_are_logged_with_rate_limit() {
         let mut log = ProfileLog::default();
         assert_eq!(log.examine(Time::ZERO, &with_flush(1)), None);
         assert_eq!(log.examine(Time::ZERO, &with_flush(3)), None);

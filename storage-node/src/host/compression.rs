@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pace_follows_the_rate_the_load_and_the_need_for_space() {
+    fn compression_rate_follows_setting_load_and_space_pressure() {
         let pauses = |urgency| [0, FULL_LOAD].map(|load| pause_ms(urgency, load));
         assert_eq!(pauses(Urgency::Routine), [40, 70]);
         assert_eq!(pauses(Urgency::Tight), [0, 30]);

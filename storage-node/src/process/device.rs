@@ -461,7 +461,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_let_go_of_soon_is_waited_for_and_other_errors_are_not() {
+    fn open_retries_briefly_busy_device_but_not_other_errors() {
         let mut results = [Err("in use"), Err("in use"), Ok(7), Err("asked once too often")].into_iter();
         let in_use = |error: &&str| *error == "in use";
         assert_eq!(

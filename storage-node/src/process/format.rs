@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_file_becomes_a_device_and_the_device_another_format_of_itself() {
+    fn format_initialises_blank_file_and_reformat_creates_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("device");
         let first = formatted(&path, ONE);

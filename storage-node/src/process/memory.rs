@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_and_too_much_are_refused_with_the_range() {
+    fn memory_setting_out_of_range_is_rejected_with_valid_range() {
         let checked = |mib| check(ByteSize(mib * MIB), 4, Some(ByteSize(8192 * MIB)));
         assert_eq!((checked(64), checked(8192)), (Ok(()), Ok(())));
         for message in [checked(63).unwrap_err(), checked(8193).unwrap_err()] {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_the_cgroups_counts() {
+    fn lowest_cgroup_memory_limit_applies() {
         let root = tempfile::tempdir().unwrap();
         let with = |path: &str, text: &str| {
             let path = root.path().join(path);

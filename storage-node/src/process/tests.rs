@@ -25,7 +25,7 @@ fn first_hangs(
 }
 
 #[tokio::test]
-async fn where_one_device_can_not_be_used_and_the_other_does_not_answer_the_node_says_why_it_ends() {
+async fn node_reports_exit_reason_with_one_unusable_and_one_unresponsive_device() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "127.0.0.1:1");
     let missing = DeviceConfig {
@@ -47,7 +47,7 @@ async fn where_one_device_can_not_be_used_and_the_other_does_not_answer_the_node
 }
 
 #[tokio::test]
-async fn a_disk_that_does_not_answer_keeps_no_other_away_and_is_served_when_it_does() {
+async fn unresponsive_disk_blocks_no_other_disk_and_is_served_when_it_responds() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "127.0.0.1:1");
     config.devices.push(DeviceConfig {
@@ -72,7 +72,7 @@ async fn a_disk_that_does_not_answer_keeps_no_other_away_and_is_served_when_it_d
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_appears_late_is_not_served() {
+async fn duplicate_device_that_appears_late_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "127.0.0.1:1");
     // A first run formats the device.
@@ -90,9 +90,9 @@ async fn a_copy_that_appears_late_is_not_served() {
     assert!(error.to_string().contains("one is a copy of the other"), "{error}");
 }
 
-for_each_engine!(async: a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window);
+for_each_engine!(async: hung_or_dead_device_thread_blocks_no_other_device_and_gets_bounded_requests);
 
-async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_window(engine: IoEngineSetting) {
+async fn hung_or_dead_device_thread_blocks_no_other_device_and_gets_bounded_requests(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config_with(engine, dir.path(), "127.0.0.1:1");
     config.limits.driver.receive_bytes = 1 << 20;
@@ -131,7 +131,7 @@ async fn a_thread_that_hangs_or_dies_holds_up_no_other_device_and_gets_only_a_wi
 }
 
 #[tokio::test]
-async fn configurations_that_make_no_sense_are_refused_with_message() {
+async fn invalid_configurations_are_rejected_with_message() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "127.0.0.1:1");
     let cases = [

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_and_stacked_devices_lead_to_their_disks() {
+    fn partitions_and_stacked_devices_resolve_to_their_disks() {
         let dir = tempfile::tempdir().unwrap();
         let sys = dir.path();
         for (file, content) in [

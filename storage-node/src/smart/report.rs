@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_are_named() {
+    fn smart_warnings_are_identified() {
         for (found, expected) in [
             (
                 summary(include_str!("samples/nvme-warning.json"), |_| ()),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_verdict_replaces_a_warning() {
+    fn failed_smart_query_does_not_replace_a_warning() {
         let warning = include_bytes!("samples/nvme-warning.json");
         let failed_query = include_bytes!("samples/virtio.json");
         assert!(!may_replace_report(warning, failed_query));

@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_seen_when_it_completes_and_kept_when_a_later_flush_completes() {
+    fn write_is_visible_on_completion_and_durable_after_flush() {
         let mut device = device(true);
         write(&mut device, 1, 3, 7);
         assert_eq!(device.peek(DeviceBlock(3))[0], 0);
@@ -717,7 +717,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_do_what_they_say() {
+    fn injected_faults_behave_as_specified() {
         let mut device = device(true);
         let prng = &mut Prng::new(1);
         write(&mut device, 1, 3, 7);

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_ejection_counts_once_and_a_gap_is_no_proof_of_none() {
+    fn each_ejection_counts_once_and_event_gap_does_not_prove_absence() {
         let listing = json!({"events": [{"id": 1, "kind": "attached"}, {"id": 2, "kind": "ejected"}]});
         let mut events = Events::default();
         assert_eq!(events.ejections(&listing).unwrap().len(), 1);

@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_holds_its_last_acknowledged_write_or_an_unanswered_one() {
+    fn block_holds_last_acknowledged_or_a_pending_write() {
         let mut guest = Guest::new("v", VolumeId(1), 1 << 20, 1);
         let of = |writer| pattern::fill(VolumeId(1), 24, SECTORS_PER_BLOCK, writer).to_vec();
         guest.known.insert(3, 5);

@@ -308,7 +308,7 @@ mod tests {
     const VOLUME: VolumeId = VolumeId(7);
 
     #[test]
-    fn combined_checksums_are_the_true_ones() {
+    fn combined_checksums_match_computed_ones() {
         let range = BlockRange::new(ChunkIndex(70_001), 768, WRITE_BLOCKS).unwrap();
         assert_eq!(
             ZeroChecksums::new(VOLUME).of_write(range.volume_block(0)),

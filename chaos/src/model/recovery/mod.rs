@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_story_ends_well_with_all_rules_and_badly_without_its_own() {
+    fn each_recovery_scenario_passes_with_all_rules_and_fails_without_its_own() {
         for &rule in Rule::ALL {
             let story = rule.story();
             assert!(play(&story, None).is_ok(), "{:#?}", tell(&story, None));
@@ -55,13 +55,13 @@ mod tests {
     }
 
     #[test]
-    fn random_walks_keep_all_promises() {
+    fn random_walks_preserve_all_invariants() {
         let broken = walk::search(1..3000, None).map(|(seed, story)| (seed, tell(&story, None)));
         assert_eq!(broken, None);
     }
 
     #[test]
-    fn random_walks_notice_a_missing_rule() {
+    fn random_walks_detect_missing_rule() {
         assert!(walk::search(1..3000, Some(Rule::OldJoin)).is_some());
     }
 }

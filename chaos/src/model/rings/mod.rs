@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_request_is_lost_or_answered_twice_unless_a_rule_is_left_out() {
+    fn no_request_is_lost_or_completed_twice_unless_a_rule_is_omitted() {
         assert_eq!(search(0..300, None), None);
         for (rule, name, _) in RULES {
             assert!(search(0..300, Some(*rule)).is_some(), "{name} is not missed");

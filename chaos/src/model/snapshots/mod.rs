@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_story_does_harm_only_without_its_rule() {
+    fn each_snapshot_scenario_fails_only_without_its_rule() {
         for about in RULES {
             assert_eq!(show(about.rule, None), None, "{}", about.name);
             assert!(show(about.rule, Some(about.rule)).is_some(), "{}", about.name);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn random_walks_do_no_harm() {
+    fn random_walks_find_no_violation() {
         assert_eq!(walk(0..100), None);
     }
 }

@@ -791,7 +791,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_has_an_address_and_a_log_of_its_own() {
+    fn every_process_has_own_address_and_log() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = cluster(dir.path());
         let mut parts = cluster.servers();
@@ -805,7 +805,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metadata_server_is_told_whom_to_join_at_every_start_even_when_it_is_the_only_one_left() {
+    fn metadata_server_gets_join_addresses_at_every_start_even_if_last() {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = cluster(dir.path());
         let first = cluster.address(Part::Meta(1));
@@ -823,7 +823,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_killed_and_those_that_end_by_themselves_are_noticed() {
+    fn processes_can_be_killed_and_unexpected_exits_are_noticed() {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = cluster(dir.path());
         cluster.start(Part::Meta(1)).unwrap();

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_answered_and_the_socket_goes_with_its_server() {
+    fn control_server_responds_and_removes_its_socket_on_exit() {
         let dir = tempfile::tempdir().unwrap();
         let (path, control) = echo(dir.path());
         assert_eq!(ask(&path, "quiet").unwrap(), "");

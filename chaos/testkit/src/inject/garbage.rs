@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn every_manner_is_shown_at_tcp_and_unix_sockets_and_memory_is_watched() {
+    fn every_garbage_kind_is_sent_to_tcp_and_unix_sockets_and_memory_is_watched() {
         static HEARD: AtomicU64 = AtomicU64::new(0);
         let dir = tempfile::tempdir().unwrap();
         let mut plan = Plan {
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_that_does_not_end_shows_and_a_plateau_does_not() {
+    fn unbounded_growth_is_detected_and_plateau_is_not() {
         let memory = |samples: Vec<u64>| Memory {
             pid: 1,
             before: 10,
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_they_are_written() {
+    fn port_syntax_round_trips() {
         for text in ["127.0.0.1:7402", "/run/x.sock", "[::1]:80"] {
             assert_eq!(text.parse::<Port>().unwrap().to_string(), text);
         }

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_tells_its_owner() {
+    fn namespace_name_identifies_its_owner() {
         assert_eq!(owner("cz123a4"), Some(123));
         assert_eq!(owner("cz77abr"), Some(77));
         assert_eq!(owner("czech"), None);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn names_fit_into_an_interfaces() {
+    fn names_fit_interface_name_limit() {
         // The kernel limits interface names to 15 bytes, and process ids to 4194304.
         let network = Network {
             name: format!("{PREFIX}4194304{}", letter(25)),

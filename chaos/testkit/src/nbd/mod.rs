@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_told_apart_and_an_end_is_an_error() {
+    fn replies_are_distinguished_and_eof_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_nobody_serves_is_an_error() {
+    fn connecting_to_unserved_socket_fails() {
         assert!(Connection::open(Path::new("/nowhere/at/all"), "v").is_err());
     }
 }

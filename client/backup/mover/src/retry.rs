@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_renews_the_patience_and_ends_the_stall() {
+    fn progress_resets_retry_deadline_and_ends_stall() {
         let start = Instant::now();
         let error = JobError::new(Code::StoreUnreachable, "down");
         let mut retries = Retries::new(JobKind::Verify, true, start);

@@ -21,7 +21,7 @@ fn an_increment_reads_only_changes_and_no_run_deletes() {
 
 /// restic#3219, restic#2059, longhorn#7744, longhorn#3055
 #[test]
-fn a_frozen_run_locks_nothing_and_reports_no_success() {
+fn paused_run_blocks_no_other_backup_and_fails_as_superseded() {
     let mut site = Site::small();
     let request = site.request();
     let mut frozen = site.job(&request);
@@ -54,7 +54,7 @@ fn after_the_newest_backup_is_deleted_the_next_one_compares() {
 }
 
 #[test]
-fn what_a_rollback_has_cut_off_does_not_return() {
+fn data_removed_by_rollback_does_not_reappear() {
     let mut site = Site::new(4);
     let small = site.volume.clone();
     site.volume.size = 2 * SECTION_BYTES;
@@ -333,7 +333,7 @@ fn a_name_that_two_series_have_is_refused_with_both() {
 }
 
 #[test]
-fn a_file_of_any_length_comes_back() {
+fn file_of_any_length_round_trips() {
     let site = Site::new(0);
     for length in [10_001, 5000, 0, 2_000_001] {
         let file = bytes::Bytes::from_iter((0..length).map(|at| (at % 251) as u8));
@@ -344,7 +344,7 @@ fn a_file_of_any_length_comes_back() {
 }
 
 #[test]
-fn a_reader_gives_extents_and_ranges_and_compares() {
+fn reader_supports_extents_ranges_and_comparison() {
     let mut site = Site::new(3 * SECTION);
     site.volume
         .write((CHUNK - 100..CHUNK + 100).chain([2 * SECTION]), Volume::RANDOM);

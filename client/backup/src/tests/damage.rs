@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn every_changed_byte_and_every_cut_grown_or_swapped_object_is_found() {
+fn any_modified_truncated_extended_or_swapped_object_is_detected() {
     let mut site = Site::new(2);
     site.store.tuning.pack_blocks = 1;
     site.volume.write([0, 1], 1);
@@ -47,7 +47,7 @@ fn every_changed_byte_and_every_cut_grown_or_swapped_object_is_found() {
 
 /// longhorn#7069, longhorn#7458
 #[test]
-fn a_restore_names_the_damaged_range_and_can_go_on_without_it() {
+fn restore_reports_damaged_range_and_can_skip_it() {
     let mut site = Site::new(96);
     site.volume.write(0..96, Volume::RANDOM);
     site.backup();
@@ -80,7 +80,7 @@ fn a_restore_names_the_damaged_range_and_can_go_on_without_it() {
 
 /// restic#3342, restic#1404, longhorn#13526
 #[test]
-fn damage_does_not_pass_on() {
+fn damage_does_not_propagate_to_later_backups() {
     for name in Site::small().objects("/data/") {
         for how in ["missing", "cut", "changed"] {
             println!("{name} is {how}");
@@ -110,7 +110,7 @@ fn damage_does_not_pass_on() {
 }
 
 #[test]
-fn damage_before_the_cursor_of_an_unfinished_backup_is_renewed() {
+fn damage_before_cursor_of_unfinished_backup_is_rewritten() {
     let mut site = Site::small();
     site.write_all(2);
     let request = site.request();
@@ -187,7 +187,7 @@ fn renewal_keeps_the_stored_block_if_the_cluster_has_lost_it() {
 }
 
 #[test]
-fn damage_that_a_restore_meets_does_not_pass_on() {
+fn damage_found_by_restore_does_not_propagate() {
     for name in Site::small().objects("/data/") {
         for how in ["missing", "changed", "unreadable"] {
             println!("{name} is {how}");
@@ -222,7 +222,7 @@ fn a_backup_reports_the_damage_that_it_works_around() {
 }
 
 #[test]
-fn a_store_that_reads_nothing_is_not_damaged() {
+fn unreadable_store_is_not_marked_damaged() {
     let site = Site::small();
     let all = [site.objects(".pack"), site.objects("cairn-store")].concat();
     site.memory.bucket().unreadable.extend(all);

@@ -55,12 +55,12 @@ fn back_up(site: &mut Site) -> Result<()> {
 }
 
 #[test]
-fn an_increment_meets_each_fault() {
+fn incremental_backup_survives_each_injected_fault() {
     meets_each_fault(back_up);
 }
 
 #[test]
-fn a_long_backup_that_compares_meets_each_fault() {
+fn long_comparing_backup_survives_each_injected_fault() {
     meets_each_fault(|site| {
         (site.volume.bookmark, site.store.tuning.commit_interval) = (None, Duration::ZERO);
         back_up(site)
@@ -68,7 +68,7 @@ fn a_long_backup_that_compares_meets_each_fault() {
 }
 
 #[test]
-fn a_deletion_and_a_sweep_meet_each_fault() {
+fn deletion_and_sweep_survive_each_injected_fault() {
     meets_each_fault(|site| {
         finish(site.store.delete(site.series, &["b3".to_string()]))?;
         finish(site.store.sweep(site.series, Duration::ZERO)).map(drop)
@@ -76,7 +76,7 @@ fn a_deletion_and_a_sweep_meet_each_fault() {
 }
 
 #[test]
-fn a_restore_a_check_a_take_over_and_a_rekey_meet_each_fault() {
+fn restore_check_take_over_and_rekey_survive_each_injected_fault() {
     meets_each_fault(|site| {
         site.restore("b3")?;
         site.volume.id = 2;
@@ -87,7 +87,7 @@ fn a_restore_a_check_a_take_over_and_a_rekey_meet_each_fault() {
 }
 
 #[test]
-fn a_backup_sleeps_at_each_step_while_its_base_is_deleted_and_swept() {
+fn backup_paused_at_each_step_is_safe_while_its_base_is_deleted_and_swept() {
     for steps in 0.. {
         let mut site = used_site();
         let request = site.request();
@@ -108,7 +108,7 @@ fn a_backup_sleeps_at_each_step_while_its_base_is_deleted_and_swept() {
 }
 
 #[test]
-fn an_init_that_fails_at_any_request_leaves_a_store_or_room_for_one() {
+fn init_failing_at_any_request_leaves_valid_store_or_allows_retry() {
     for request in 0..Site::new(1).requests("", "") {
         for fault in [InjectedFault::Fail, InjectedFault::LoseResponse] {
             let memory = Arc::new(MemoryStore::default());
@@ -123,7 +123,7 @@ fn an_init_that_fails_at_any_request_leaves_a_store_or_room_for_one() {
 }
 
 #[test]
-fn the_model_holds() {
+fn backup_model_holds() {
     let walks = cairn_testkit::seeds(15, 200);
     let walk = |seed| {
         model::walk(seed, Planted::Nothing)
@@ -146,7 +146,7 @@ fn the_model_finds_each_planted_bug() {
 }
 
 #[test]
-fn the_fuzzer_begins_with_a_sound_store() {
+fn fuzzer_starts_from_valid_store() {
     fuzz::corpus().iter().for_each(|input| fuzz::decode(input));
     for part in fuzz::parts() {
         assert!(fuzz::jobs(&part), "kind {}", part[0]);

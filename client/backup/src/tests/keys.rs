@@ -46,7 +46,7 @@ fn either_copy_opens_the_store_and_replaces_the_other() {
 
 /// pgbackrest#1853
 #[test]
-fn a_handle_replaces_all_that_init_has_written() {
+fn open_handle_restores_all_objects_written_by_init() {
     let site = Site::small();
     delete_all(&site, "keys/");
     delete_all(&site, "cairn-store");

@@ -56,7 +56,7 @@ fn a_sweep_without_a_grace_period_writes_nothing() {
 }
 
 #[test]
-fn the_objects_of_a_dead_run_go_at_once_and_its_checkpoint_on_request() {
+fn objects_of_dead_run_are_deleted_immediately_and_checkpoint_on_request() {
     let mut site = Site::small();
     let before = site.stored_bytes();
     site.write_all(2);
@@ -103,7 +103,7 @@ fn a_failed_first_backup_is_removed_unless_it_could_be_a_backup_whose_log_was_lo
 }
 
 #[test]
-fn a_backup_sleeps_at_each_step_while_its_run_is_abandoned() {
+fn backup_paused_at_each_step_is_safe_while_its_run_is_abandoned() {
     for steps in 0.. {
         let mut site = Site::small();
         site.write_all(2);

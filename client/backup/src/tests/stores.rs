@@ -16,7 +16,7 @@ fn init_writes_nothing_beside_other_objects() {
 
 /// longhorn#9530
 #[test]
-fn an_empty_answer_is_no_empty_store() {
+fn empty_response_is_not_taken_for_empty_store() {
     let mut site = Site::small();
     let other = OpenOptions {
         id: Some(Uuid::default()),
@@ -46,7 +46,7 @@ fn an_empty_answer_is_no_empty_store() {
 }
 
 #[test]
-fn a_log_that_is_behind_stops_all_but_a_full_backup() {
+fn stale_log_blocks_everything_but_full_backup() {
     let mut site = Site::small();
     site.backup();
     site.objects("/log/0000000002")
@@ -73,7 +73,7 @@ fn a_log_that_is_behind_stops_all_but_a_full_backup() {
 }
 
 #[test]
-fn a_newer_format_is_named() {
+fn newer_store_format_is_reported() {
     let site = Site::small();
     let catalog = site.objects(".catalog").remove(0);
     site.flip(&catalog, site.bytes(&catalog).len() - 11);
@@ -126,7 +126,7 @@ fn only_a_rekey_changes_the_kek() {
 }
 
 #[test]
-fn two_rekeys_at_once_leave_a_key() {
+fn concurrent_rekeys_leave_a_valid_key() {
     for lead in 0..8 {
         let site = Site::new(1);
         let kek = kek();
@@ -160,7 +160,7 @@ fn a_store_has_no_plaintext_and_knows_whether_the_volume_was_encrypted() {
 
 /// kopia#2179
 #[test]
-fn what_is_locked_brings_a_volume_back_after_all_was_overwritten_and_deleted() {
+fn locked_objects_restore_volume_after_everything_is_overwritten_and_deleted() {
     let mut site = Site::small();
     site.volume.write([0], 2);
     site.backup();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn any_backup_may_go_and_with_the_last_one_all_data_goes() {
+fn any_backup_can_be_deleted_and_deleting_last_frees_all_data() {
     let mut site = Site::small();
     for number in 2..=15 {
         site.volume.write([number % 3 * CHUNK, number], number);
@@ -22,7 +22,7 @@ fn any_backup_may_go_and_with_the_last_one_all_data_goes() {
 
 /// longhorn#612, benji#119
 #[test]
-fn a_sweep_sleeps_at_each_step_while_a_backup_brings_the_same_data_again() {
+fn sweep_paused_at_each_step_is_safe_while_backup_rewrites_same_data() {
     for steps in 0.. {
         let mut site = Site::small();
         site.delete("b1");
@@ -55,7 +55,7 @@ fn a_late_deletion_frees_nothing_that_a_higher_run_needs() {
 
 /// longhorn#1435
 #[test]
-fn the_leftovers_of_a_crash_go_although_no_backup_follows() {
+fn crash_leftovers_are_swept_without_another_backup() {
     let mut site = Site::small();
     let before = site.objects("/data/");
     site.write_all(2);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn packs_pass_a_line_of_two_megabits_and_only_the_first_one_is_repeated() {
+    fn packs_cross_two_megabit_link_and_only_first_is_retried() {
         let link = Link::new(None);
         let slow = 250_000;
         let fast = 1 << 30;

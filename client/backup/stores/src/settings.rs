@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bucket_is_in_the_host_name_on_request_and_where_the_provider_needs_it() {
+    fn virtual_hosted_style_is_used_on_request_or_when_provider_needs_it() {
         let alibaba = "https://oss-cn-hangzhou.aliyuncs.com";
         let in_host = Some(Addressing::Virtual);
         for (endpoint, bucket, addressing, url) in [
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_url_is_refused_and_not_repeated() {
+    fn invalid_url_is_refused_without_echoing_it() {
         let urls = [
             "",
             "/mnt",

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_line_for_people() {
+    fn event_is_formatted_as_text_line() {
         let event = admin::Event {
             unix_ms: 1_790_000_000_123,
             message: "device 03030303 was ejected".to_string(),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_stable_keys_for_programs() {
+    fn event_json_has_stable_keys() {
         insta::assert_snapshot!(output::keys(&Json(&admin::Event::default())), @"
         by by_key cause device from group id incarnation kind message node_id problem severity subject unix_ms volume volume_id
         ");

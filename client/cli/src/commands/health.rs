@@ -202,7 +202,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn health_has_stable_keys_for_programs() {
+    fn health_json_has_stable_keys() {
         insta::assert_snapshot!(output::keys(&Json(&health())), @"
         damaged damaged_blocks device_full errors groups groups_comparing groups_degraded groups_healthy groups_unavailable late_writes repair_worker repaired_blocks repairs replica_waits state volume volume_id wait
         compared_percent index joining phase replicas_in_sync replicas_reachable replicas_wanted stale state

@@ -288,7 +288,7 @@ mod tests {
     use crate::commands::status::tests::status;
 
     #[test]
-    fn removing_a_server_reports_what_is_left() {
+    fn removing_server_reports_remaining_members() {
         let mut status = status();
         let prompt_for = |id| removal_prompt(&status, find(&status, id).unwrap());
         assert_eq!(
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_has_stable_keys_for_programs() {
+    fn server_list_json_has_stable_keys() {
         assert_eq!(
             output::keys(&Json(&Member::default())),
             "address directory id matched_index state version\n"

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_shares_are_short() {
+    fn durations_and_percentages_are_formatted_compactly() {
         assert_eq!(ago(0), "0 s");
         assert_eq!(ago(119_999), "119 s");
         assert_eq!(ago(120_000), "2 min");

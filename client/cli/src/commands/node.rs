@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_a_table_for_people() {
+    fn nodes_are_formatted_as_table() {
         insta::assert_snapshot!(table(&[node(1, "node-1", State::Up), node(2, "node-2", State::Down)]), @"
         NAME    STATE           DEVICES   SIZE  USED  GROUPS  LOCATION   VERSION
         node-1  up                    1  8 GiB  25 %       5  r1/node-1  0.1.0
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_to_be_scrubbed_are_named_by_the_start_of_their_uuid() {
+    fn scrub_selects_devices_by_uuid_prefix() {
         let node = node(1, "node-1", State::Up);
         assert_eq!(to_scrub(&node, &[]).unwrap().len(), 1);
         assert_eq!(to_scrub(&node, &["0101".into()]).unwrap().len(), 1);
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_have_stable_keys_for_programs() {
+    fn node_json_has_stable_keys() {
         insta::assert_snapshot!(output::keys(&Json(&node(1, "node-1", State::Up))), @"
         devices draining heard_ms_ago id labels location maintenance_until_unix_ms name principal state version
         addresses by_id capacity_bytes compression disks draining error floor_iops floor_iops_max groups incarnation io_engine iops location measured_iops medium memory model node node_id path performance scrub serial size_bytes state used_bytes uuid weight write_cache

@@ -296,7 +296,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn cluster_status_is_formatted_for_people() {
+    fn cluster_status_is_formatted_as_text() {
         insta::assert_snapshot!(describe(&status()), @"
         cluster   berlin (11111111-1111-1111-1111-111111111111)
         state     degraded
@@ -322,7 +322,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn attachments_are_listed_with_what_is_left_out() {
+    fn attachment_list_is_truncated_with_count_of_omitted() {
         let client = ClientAttachments {
             client: "export on host-1, thread 1 of 2".to_string(),
             volume_count: 5,
@@ -354,7 +354,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_move_is_no_repair() {
+    fn move_is_not_listed_as_repair() {
         let mut volume = health::tests::health();
         volume.repairs.truncate(1);
         volume.repairs[0].moving = true;
@@ -397,7 +397,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_state_of_the_cluster_has_stable_keys_for_programs() {
+    fn cluster_status_json_has_stable_keys() {
         insta::assert_snapshot!(output::keys(&Json(&status())), @"
         answered_by applied_index attachments capacity_bytes client_count cluster_id cluster_name commit_index devices devices_unknown devices_up devices_with_slow_flush drains feature_level groups groups_degraded groups_unavailable hosts_in_maintenance hosts_in_removal leader_address leader_id maintenance members mirror_lag_ms mirrors mirrors_primary move_remaining_bytes mutes nodes notices pools problems repair_remaining_bytes repair_remaining_ms repairs settings slow_volumes state term unhealthy used_bytes version versions volumes volumes_unhealthy waits
         address directory id matched_index state version

@@ -1041,7 +1041,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_a_table_for_people() {
+    fn volumes_are_formatted_as_table() {
         let guest = Some(Guest {
             description: "qemu at export on host-1".to_string(),
             ..Default::default()
@@ -1060,7 +1060,7 @@ mod tests {
     }
 
     #[test]
-    fn nvme_hosts_take_the_place_of_the_guest() {
+    fn nvme_hosts_are_shown_in_place_of_guest() {
         let volume = Volume {
             nvme: Some(nvme::text::tests::target()),
             guest: Some(Guest::default()),
@@ -1075,7 +1075,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_have_stable_keys_for_programs() {
+    fn volume_json_has_stable_keys() {
         insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules serial shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes uuid write_quorum");
     }
 

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_is_nearly_right_is_found() {
+    fn misspelled_key_gets_suggestion() {
         let known = ["devices", "device_size", "listen"].map(str::to_string);
         assert_eq!(nearest("device", &known), Some("devices"));
         assert_eq!(nearest("lisen", &known), Some("listen"));

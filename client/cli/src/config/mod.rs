@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_or_of_another_version_is_refused() {
+    fn file_with_missing_or_other_version_is_rejected() {
         assert_eq!(
             refusal("[cluster]\n"),
             "cairn.toml has no `version` key: add `version = 1` as its first line"
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_and_broken_text_are_named_with_their_line() {
+    fn invalid_value_and_syntax_error_report_their_line() {
         let text = refusal("version = 1\n[node]\ndevice_size = '10 bananas'\n");
         assert!(text.starts_with("cairn.toml, line 3: "), "{text}");
         assert!(text.contains("`10 bananas` is not a valid size"), "{text}");

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_is_written_exactly() {
+    fn size_round_trips_without_rounding() {
         let section = NodeSection {
             device_size: Some(ByteSize((1 << 30) + 512)),
             ..NodeSection::default()

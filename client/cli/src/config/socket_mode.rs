@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mode_is_octal_and_lets_the_owner_in() {
+    fn socket_mode_is_octal_and_must_allow_owner() {
         assert_eq!("660".parse(), Ok(SocketMode(0o660)));
         assert_eq!(SocketMode(0o660).to_string(), "0660");
         for wrong in ["", "rw", "0680", "0060", "4660"] {

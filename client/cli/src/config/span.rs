@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_people_write_them_and_written_back_the_same() {
+    fn durations_parse_and_round_trip() {
         for (text, ms) in [
             ("500ms", 500),
             ("45d", 45 * 86_400_000),

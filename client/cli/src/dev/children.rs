@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_gets_a_configuration_that_can_be_read_back() {
+    fn generated_config_of_every_process_parses() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();

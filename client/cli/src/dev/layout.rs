@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_have_names_that_lead_back_to_them() {
+    fn process_names_round_trip() {
         for part in [ChildId::Meta(1), ChildId::Node(12), ChildId::Export, ChildId::Mover] {
             assert_eq!(part.to_string().parse(), Ok(part));
         }
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn the_paths_are_those_of_the_contract() {
+    fn dev_paths_match_documented_layout() {
         let layout = Layout::new(Some(Path::new("/d"))).unwrap();
         assert_eq!(layout.pid_file(ChildId::Meta(1)), Path::new("/d/run/meta-1.pid"));
         assert_eq!(layout.pid_file(ChildId::Export), Path::new("/d/run/export.pid"));
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_signs_that_mean_something_in_a_uri_is_written_so_that_they_do_not() {
+    fn special_characters_in_path_are_uri_escaped() {
         let layout = Layout::new(Some(Path::new("/a b,/c&d#é"))).unwrap();
         assert_eq!(
             layout.uri("v"),

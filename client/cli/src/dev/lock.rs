@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_in_use_is_refused_and_names_who_uses_it() {
+    fn directory_in_use_is_refused_and_names_its_user() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_are_found_by_their_command_line_and_stopped_and_others_are_left_alone() {
+    fn only_leftover_processes_are_matched_by_command_line_and_stopped() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_distinct_and_come_back_after_a_restart() {
+    fn ports_are_distinct_and_persist_across_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dev.toml");
         let mut memory = DevState::load(&path).unwrap();
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_of_a_node_is_changed_and_one_of_meta_is_refused() {
+    fn port_in_use_is_changed_for_node_and_refused_for_meta() {
         let mut memory = empty();
         memory.assign(1, 1).unwrap();
         let node = memory.listen(ChildId::Node(1)).unwrap();
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_or_newer_memory_is_refused() {
+    fn damaged_or_newer_state_file_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dev.toml");
         fs::write(&path, "nonsense").unwrap();

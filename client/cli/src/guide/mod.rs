@@ -50,7 +50,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn each_link_leads_somewhere() {
+fn each_guide_link_resolves() {
     let mut count = 0;
     let mut broken = Vec::new();
     for page in files("", "md") {

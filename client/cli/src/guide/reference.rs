@@ -15,7 +15,7 @@ use crate::serve::reload::LIVE_KEYS;
 const REWRITE: &str = "CAIRN_REWRITE=1 cargo test --bin cairn guide::reference";
 
 #[test]
-fn the_reference_says_what_the_code_says() {
+fn generated_reference_matches_code() {
     let pages = [
         ("api", api()),
         ("commands", commands()),

@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_export_settings_are_reported() {
         let failure = parse("cairn serve export --meta h:1", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--nbd-unix PATH"), "{failure}");
     }

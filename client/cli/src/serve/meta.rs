@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_meta_settings_are_reported() {
         let failure = parse("cairn serve meta", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--dir DIR"), "{failure}");
         let failure = parse("cairn serve meta --dir /d", "version = 1\n").unwrap_err();

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_go_before_the_file_and_the_file_before_defaults() {
+    fn flags_override_file_which_overrides_defaults() {
         let flags = |log_file: Option<&str>| Process {
             check: false,
             watch_config: false,

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_operator_may_know_a_write_cache_better() {
+    fn operator_can_override_write_cache_detection() {
         let file = "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
              devices = ['/x', { path = '/y', write_cache = 'none' }, '/z']\n";
         let configured = |line: &str| {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_node_settings_are_reported() {
         let failure = parse("cairn serve node", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--device PATH"), "{failure}");
         let failure = parse("cairn serve node --device /x", "version = 1\n").unwrap_err();

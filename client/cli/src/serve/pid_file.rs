@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_lives_as_long_as_the_process_and_a_stale_one_is_no_obstacle() {
+    fn pid_file_lives_as_long_as_process_and_stale_one_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.pid");
         // No process has this id: the kernel's are smaller.

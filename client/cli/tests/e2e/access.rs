@@ -108,7 +108,7 @@ fn each_wrong_credential_gets_its_code_and_message() {
 }
 
 #[test]
-fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
+fn revoked_host_loses_snapshot_access_and_other_readers_continue() {
     let dev = start(&["demo:8M"]);
     let dir = dev.path();
     Connection::open(&dev.socket(), "demo").unwrap().write(0, &[7; 4096]);
@@ -134,7 +134,7 @@ fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
 }
 
 #[test]
-fn a_cluster_is_founded_once_and_each_service_needs_one_file() {
+fn cluster_is_bootstrapped_once_and_each_service_needs_one_file() {
     let dir = cluster_dir();
     let dir = dir.path();
     let [first, second] = [(); 2].map(|()| cairn_testkit::addresses::unused());

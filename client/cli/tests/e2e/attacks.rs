@@ -74,7 +74,7 @@ pub(crate) async fn flood(mut channel: Channel, service: &str, count: u32, bytes
 }
 
 #[test]
-fn endless_messages_take_little_memory_of_a_metadata_server() {
+fn endless_messages_use_bounded_memory_on_metadata_server() {
     let dev = start(&["demo:64M"]);
     let pid = dev.pid("meta-1");
     let before = process::resident(pid).unwrap().now;
@@ -147,7 +147,7 @@ fn occupy(dev: &Dev, over: &Arc<AtomicBool>) -> Vec<thread::JoinHandle<()>> {
 }
 
 #[test]
-fn idle_connections_keep_no_guest_from_its_disk() {
+fn idle_connections_do_not_lock_guests_out() {
     let mut dev = start_with(DevOptions::new(cairn()).local_tls(true));
     let over = Arc::new(AtomicBool::new(false));
     let attackers = occupy(&dev, &over);

@@ -124,7 +124,7 @@ fn assert_no_move_has_cost_a_replica(dev: &Dev, killed: &[&str]) {
 }
 
 #[test]
-fn new_nodes_fill_up_with_few_moves_and_a_drain_is_the_way_back() {
+fn new_nodes_fill_with_few_moves_and_drain_reverses_it() {
     let (dev, guest) = grown_cluster();
     wait_balanced(&dev);
     let count = moves(&dev);
@@ -152,7 +152,7 @@ fn new_nodes_fill_up_with_few_moves_and_a_drain_is_the_way_back() {
 }
 
 #[test]
-fn balancing_ends_though_nodes_and_leaders_are_killed() {
+fn balancing_completes_despite_killed_nodes_and_leaders() {
     let (mut dev, guest) = grown_cluster();
     let killed = ["node-4", "node-1"];
     for node in killed {
@@ -172,7 +172,7 @@ fn balancing_ends_though_nodes_and_leaders_are_killed() {
 }
 
 #[test]
-fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
+fn grown_volumes_fill_unequal_devices_to_capacity_reported_by_status() {
     let options = DevOptions::new(cairn()).volumes(&["a:64M", "b:256M"]).device_size("1G");
     let dev = start_with(options.args(&["--metas", "1"]));
     says(&dev, 0, "volume resize a 4G", "of this volume will fit");
@@ -223,7 +223,7 @@ fn grown_volumes_fill_unequal_devices_as_far_as_status_says() {
 
 /// Copies are compressed within seconds, and the guest's writes only after an hour (rule L3).
 #[test]
-fn the_moves_of_compressible_data_come_to_an_end() {
+fn balancing_of_compressible_data_converges() {
     let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("768M");
     let dev = start_with(options.args(&["--metas", "1"]));
     ends(&dev, 0, "volume resize v 1536M");

@@ -17,7 +17,7 @@ use crate::support::start;
 const SIZE: usize = 4 << 20;
 
 #[test]
-fn snapshots_and_clones_are_disks_for_public_tools() {
+fn snapshots_and_clones_work_with_standard_tools() {
     if !tools::available(&[("nbdinfo", "libnbd-bin"), ("qemu-img", "qemu-utils")]) {
         return;
     }

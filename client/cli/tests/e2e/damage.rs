@@ -61,7 +61,7 @@ fn scrub_until_good(dev: &Dev, node: &str) {
 }
 
 #[test]
-fn rot_that_a_scrub_finds_is_repaired_under_a_guest_and_never_read() {
+fn corruption_found_by_scrub_is_repaired_under_guest_and_never_read() {
     let dev = start(&["disk:64M"]);
     let mut content = vec![0; BLOCKS * BLOCK];
     Rng::new(7).fill(&mut content);
@@ -93,7 +93,7 @@ fn rot_that_a_scrub_finds_is_repaired_under_a_guest_and_never_read() {
 }
 
 #[test]
-fn rot_of_a_volume_that_nobody_holds_is_repaired_by_a_repair_worker() {
+fn corruption_of_detached_volume_is_repaired_by_repair_worker() {
     let dev = start(&["disk:64M"]);
     let mut content = vec![0; BLOCKS * BLOCK];
     Rng::new(8).fill(&mut content);

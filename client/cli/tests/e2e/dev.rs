@@ -17,7 +17,7 @@ use crate::support::{cairn, cluster_dir, start, start_with};
 const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
-fn it_prints_where_each_volume_is_and_leaves_files_that_tools_find() {
+fn dev_prints_volume_locations_and_writes_files_for_tools() {
     let dev = start(&["demo:256M", "second:64M"]);
     let printed = dev.printed();
     for volume in ["demo", "second"] {
@@ -54,7 +54,7 @@ fn it_prints_where_each_volume_is_and_leaves_files_that_tools_find() {
 }
 
 #[test]
-fn it_stops_cleanly_and_comes_back_with_all_data() {
+fn dev_stops_cleanly_and_restarts_with_all_data() {
     let mut dev = start(&["demo:64M", "second:64M"]);
     let mut parts = [("demo", Stamped::new(0, 64, 1)), ("second", Stamped::new(100, 64, 2))];
     for signal in [Signal::TERM, Signal::INT] {
@@ -80,7 +80,7 @@ fn it_stops_cleanly_and_comes_back_with_all_data() {
 /// Everything is killed in the middle of writes, three times over; afterwards each block holds what was acknowledged or
 /// issued later, and goes on holding it.
 #[test]
-fn everything_acknowledged_survives_a_kill_of_everything() {
+fn acknowledged_writes_survive_killing_all_processes() {
     let mut dev = start(&["demo:256M"]);
     let mut writers: Vec<Stamped> = (0..4).map(|w| Stamped::new(w * 4096, 256, w + 1)).collect();
     for round in 0..3 {
@@ -121,7 +121,7 @@ fn everything_acknowledged_survives_a_kill_of_everything() {
 }
 
 #[test]
-fn a_process_that_dies_is_started_again_only_with_supervise() {
+fn dead_process_is_restarted_only_with_supervise() {
     for supervise in [false, true] {
         let args: &[&str] = if supervise { &["--supervise"] } else { &[] };
         let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:64M"]).args(args));
@@ -143,7 +143,7 @@ fn a_process_that_dies_is_started_again_only_with_supervise() {
 }
 
 #[test]
-fn a_second_one_on_the_same_directory_is_refused_and_does_no_harm() {
+fn second_dev_on_same_directory_is_refused_harmlessly() {
     let dev = start(&["demo:64M"]);
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[5; 4096]);
@@ -161,7 +161,7 @@ fn a_second_one_on_the_same_directory_is_refused_and_does_no_harm() {
 }
 
 #[test]
-fn a_volume_that_can_not_be_made_ends_the_start_with_words_and_no_process() {
+fn failed_volume_creation_aborts_start_with_message_and_leaves_no_process() {
     for (volume, words) in [("demo:0", "size"), ("demo:300T", "256 TiB"), ("a b:64M", "name")] {
         let error = Dev::start(DevOptions::new(cairn()).volumes(&[volume]), cluster_dir()).unwrap_err();
         assert!(error.status.is_some_and(|status| !status.success()), "{error}");

@@ -154,7 +154,7 @@ fn smartctl_finds_the_warning_of_an_nvme_disk_below_a_mapped_device() {
 }
 
 #[test]
-fn four_hosts_that_could_not_rebuild_one_get_a_notice() {
+fn four_hosts_unable_to_rebuild_after_host_loss_get_a_notice() {
     let dev = start("4");
     let is_noticed = || {
         json(&dev, &["status"])["notices"]

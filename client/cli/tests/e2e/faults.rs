@@ -97,7 +97,7 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
 /// One replica misses writes; then everything is killed. Whichever node is out of reach afterwards, and whichever is
 /// asked first, no read returns what the lagging replica still had.
 #[test]
-fn nothing_stale_is_read_when_everything_dies_while_a_replica_lags() {
+fn no_stale_read_after_total_crash_with_lagging_replica() {
     let mut dev = start(&["demo:128M"]);
     let mut stamped = Stamped::new(0, 512, 3);
     let mut nbd = attached(&dev, "demo");
@@ -123,7 +123,7 @@ fn nothing_stale_is_read_when_everything_dies_while_a_replica_lags() {
 
 /// A node is killed, misses writes, comes back, and then has to carry the volume with either of the others.
 #[test]
-fn a_node_that_was_away_becomes_complete_again() {
+fn returning_node_is_fully_resynced() {
     let mut dev = start(&["demo:128M"]);
     let mut stamped = Stamped::new(1000, 512, 4);
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
@@ -152,7 +152,7 @@ fn a_node_that_was_away_becomes_complete_again() {
 /// A volume is attached, with a node missing, from nothing: it is served within seconds by those that are there, and
 /// the missing one is filled up when it is back.
 #[test]
-fn a_volume_is_attached_without_a_node_and_that_is_filled_up_when_it_is_back() {
+fn volume_attaches_with_node_down_and_resyncs_it_on_return() {
     let mut dev = start(&["demo:64M"]);
     let mut stamped = Stamped::new(0, 256, 6);
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();

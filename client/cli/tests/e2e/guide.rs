@@ -138,18 +138,18 @@ fn is_for_operators(page: &Path) -> bool {
 }
 
 #[test]
-fn the_commands_for_users_work() {
+fn user_guide_commands_work() {
     run_pages(|page| !is_for_operators(page), "3");
 }
 
 /// The fourth node takes what another one gives up.
 #[test]
-fn the_commands_for_operators_work() {
+fn operator_guide_commands_work() {
     run_pages(is_for_operators, "4");
 }
 
 #[test]
-fn each_other_block_names_a_test_that_exists() {
+fn each_other_guide_code_block_names_an_existing_test() {
     let sources = files("client/cli/tests", "rs");
     let sources = String::from_iter(sources.iter().map(|path| fs::read_to_string(path).unwrap()));
     for page in pages() {

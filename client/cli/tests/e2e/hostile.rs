@@ -251,7 +251,7 @@ fn assert_unharmed(dev: &Dev) {
 }
 
 #[test]
-fn a_hostile_holder_reaches_the_head_and_nothing_more() {
+fn hostile_holder_can_reach_only_the_volume_head() {
     let dev = start_with_one_group("64M", &["--nodes", "4", "--metas", "1"]);
     for line in [
         "tenant create alpha",

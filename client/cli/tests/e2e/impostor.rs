@@ -17,7 +17,7 @@ use crate::support::start;
 const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_unauthenticated_peer_in_the_place_of_a_device_gets_nothing_and_is_reported() {
+fn unauthenticated_peer_posing_as_device_gets_nothing_and_is_reported() {
     let mut dev = start(&["demo:64M"]);
     let unauthenticated_peer = Identity::new(&Credential::load(dev.path().join("operator.cairn")).unwrap());
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();

@@ -48,7 +48,7 @@ fn expect_all_written(guest: &mut Connection) {
 }
 
 #[test]
-fn a_take_over_ends_and_the_limit_applies_again() {
+fn takeover_completes_and_limit_applies_again() {
     let (mut dev, mut guest) = with_queue();
     let old = dev.pid("export");
     let mut line = cairn_testkit::process::CommandLine::of(old).unwrap();

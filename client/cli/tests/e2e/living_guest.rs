@@ -67,7 +67,7 @@ fn nbd_node(socket: &Path) -> String {
 }
 
 #[test]
-fn a_second_guest_is_refused_for_good_and_eviction_hands_the_disk_over() {
+fn second_guest_is_refused_permanently_and_eviction_hands_disk_over() {
     let Some(hosts) = Hosts::start() else { return };
     let mut first = Io::local(&hosts.dev, "v");
     first.does("write", 1);

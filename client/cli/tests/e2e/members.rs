@@ -83,7 +83,7 @@ fn remove(cluster: &mut Cluster, id: u8) {
 /// guest writes: it notices nothing. An export that goes on running knows the new ones, and those who begin anew find
 /// them.
 #[test]
-fn metadata_servers_are_added_and_removed_one_by_one_until_all_are_others_and_no_guest_notices() {
+fn replacing_all_metadata_servers_one_by_one_is_invisible_to_guests() {
     let dir = tempfile::tempdir_in(std::env::temp_dir()).unwrap();
     let mut cluster = cluster(dir.path());
     cluster.begin().unwrap();

@@ -9,7 +9,7 @@ use crate::support::cluster::{WHOLE_BOUND, assert_on_device, json, settled_hosts
 use crate::support::start;
 
 #[test]
-fn a_volume_is_created_on_two_of_three_nodes_and_gets_its_third_copy_later() {
+fn volume_is_created_on_two_of_three_nodes_and_gets_third_replica_later() {
     let mut dev = start(&["demo:8M"]);
     let line = dev.kill("node-3");
     let is_noticed = || json(&dev, &["status"])["problems"].to_string().contains("node-3");

@@ -249,7 +249,7 @@ fn image(path: &Path) {
 }
 
 #[test]
-fn nbdinfo_sees_the_export_as_it_is() {
+fn nbdinfo_reports_export_properties() {
     if !tools::available(&[("nbdinfo", "libnbd-bin")]) {
         return;
     }

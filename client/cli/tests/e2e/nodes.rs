@@ -91,7 +91,7 @@ fn a_stopped_node_is_a_problem_at_once_unless_it_is_in_maintenance() {
 }
 
 #[test]
-fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
+fn device_is_found_drained_and_removed_and_removed_node_raises_no_alert() {
     let (mut dev, mut guest, [a, ..]) = cluster("4");
     let device = || json(&dev, &["node", "show", &a])["devices"][0].clone();
     assert!(wait_until(WHOLE_BOUND, || device()["medium"] == "file"));
@@ -130,7 +130,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
 }
 
 #[test]
-fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
+fn new_leader_reports_no_dead_device_alive_and_keeps_waiting_for_it() {
     let mut dev = start(&["demo:64M"]);
     ends(&dev, 0, "setting set rebuild-after 1000s");
     let waited_ms = |status: &Value| Some(1_000_000 - status["unhealthy"][0]["repairs"][0]["remaining_ms"].as_u64()?);
@@ -163,7 +163,7 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
 }
 
 #[test]
-fn a_copy_on_a_full_device_is_not_in_sync() {
+fn replica_on_full_device_is_not_in_sync() {
     let options = DevOptions::new(cairn()).volumes(&["demo:64M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
     // A volume with a single replica fills one device.

@@ -70,7 +70,7 @@ fn write_until_it_waits(dev: &Dev, guest: &mut Connection, mib: u64) {
 }
 
 #[test]
-fn a_write_waits_for_space_while_its_volume_says_so() {
+fn write_waits_for_space_while_volume_is_set_to_wait() {
     let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
     assert_eq!(
@@ -190,7 +190,7 @@ fn a_profile_sets_what_its_volumes_do_on_full_devices() {
 }
 
 #[test]
-fn waiting_writes_go_with_their_connection_to_the_next_export() {
+fn waiting_writes_move_with_their_connection_to_next_export() {
     let mut dev = small_cluster("64M");
     ends(&dev, 0, "volume set v --on-full wait");
     let mut filler = fill_cluster(&dev);

@@ -130,7 +130,7 @@ pub(crate) fn wait_unused(dev: &Dev, volume: &str) {
 }
 
 #[test]
-fn a_disk_has_one_guest() {
+fn disk_admits_one_guest_at_a_time() {
     if !tools::available(&[("qemu-io", "qemu-utils"), ("nbdinfo", "libnbd-bin")]) {
         return;
     }

@@ -103,7 +103,7 @@ impl Drop for Cluster {
 
 /// In turns: the power goes at the very moment of an acknowledgement, and in the middle of several writers' load.
 #[test]
-fn what_was_acknowledged_survives_power_cuts_of_all_nodes() {
+fn acknowledged_writes_survive_power_cut_of_all_nodes() {
     if !can_mount() {
         return;
     }
@@ -162,7 +162,7 @@ fn under_load(cluster: &Cluster, regions: &mut [Stamped], then: impl FnOnce()) {
 /// That the test above would find it: devices that call lost flushes done are as bad as a node that acknowledges before
 /// it flushes.
 #[test]
-fn an_acknowledgement_before_the_flush_is_found_by_a_power_cut() {
+fn power_cut_test_detects_acknowledgement_before_flush() {
     if !can_mount() {
         return;
     }
@@ -187,7 +187,7 @@ fn an_acknowledgement_before_the_flush_is_found_by_a_power_cut() {
 
 /// `sled` calls a write flushed that is in the cache of the device: a metadata server must not.
 #[test]
-fn what_a_metadata_server_has_acknowledged_survives_the_power_failure_of_all_of_them() {
+fn acknowledged_metadata_survives_power_cut_of_all_servers() {
     let can_attach = rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists();
     if !can_mount() || !(can_attach || tools::skip("needs root and loop devices")) {
         return;

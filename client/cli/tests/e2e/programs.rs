@@ -52,7 +52,7 @@ fn map_totals(uri: &str) -> (u64, u64) {
 }
 
 #[test]
-fn an_image_goes_in_and_out_and_its_holes_stay_holes() {
+fn image_round_trip_preserves_holes() {
     if !tools::available(&[("nbdcopy", "libnbd-bin"), ("nbdinfo", "libnbd-bin")]) {
         return;
     }

@@ -133,7 +133,7 @@ fn assert_equal_replicas(dev: &mut Dev, regions: &mut [Stamped], hosts: &BTreeSe
 }
 
 #[test]
-fn a_node_that_is_gone_is_replaced_under_load_and_drops_its_copies_when_it_is_back() {
+fn lost_node_is_replaced_under_load_and_drops_replicas_on_return() {
     let mut dev = start_four("5s");
     let (hosts, spare) = hosts(&dev);
     let gone = hosts.first().expect("three hosts").clone();
@@ -172,7 +172,7 @@ fn a_node_that_is_gone_is_replaced_under_load_and_drops_its_copies_when_it_is_ba
 }
 
 #[test]
-fn a_node_that_is_gone_is_replaced_though_nobody_holds_the_volume() {
+fn lost_node_is_replaced_for_detached_volume() {
     let mut dev = start_four("3s");
     let (hosts, spare) = hosts(&dev);
     let gone = hosts.last().expect("three hosts").clone();
@@ -197,7 +197,7 @@ fn a_node_that_is_gone_is_replaced_though_nobody_holds_the_volume() {
 }
 
 #[test]
-fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
+fn short_outage_moves_no_replica_and_node_gets_only_missed_writes() {
     let mut dev = start_four("60s");
     let (hosts, spare) = hosts(&dev);
     let away = hosts.first().expect("three hosts").clone();
@@ -280,7 +280,7 @@ fn add_node(dev: &mut Dev, like: &str, name: &str) {
 }
 
 #[test]
-fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_copy_is_missing_at_any_time() {
+fn added_node_replaces_drained_one_under_load_at_full_redundancy() {
     // More than the store's log ever takes, so that used space tells whether data is held.
     const FILLER: std::ops::Range<u64> = 25_000..55_000;
     const SPAN: u64 = 250;
@@ -363,7 +363,7 @@ fn step_over_reconnects(socket: &Path, region: &mut Stamped, over: &AtomicBool) 
 
 /// The export dies in the middle of a rebuild. Whoever goes on compares, and copies only what is not there yet.
 #[test]
-fn a_rebuild_goes_on_from_where_it_was_when_the_export_is_started_again() {
+fn rebuild_resumes_after_export_restart() {
     const FILLED: u64 = 32_768;
     const SPAN: u64 = 256;
     let args = ["--nodes", "4", "--rebuild-after", "3s"];
@@ -487,7 +487,7 @@ fn content(block: u64, stamp: u64) -> Vec<u8> {
 /// A node is away until it is ejected, so that it is compared when it comes back. What differs is known: blocks that
 /// were written once while it was away, and trims.
 #[test]
-fn a_resync_moves_what_differs_and_no_more() {
+fn resync_copies_only_differences() {
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:64M"]));
     let mut volume = Scattered {
         nbd: connect(&dev),

@@ -56,7 +56,7 @@ fn work(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_recording_of_the_network_has_no_name_key_or_block() {
+fn network_capture_contains_no_name_key_or_block_data() {
     if !netns::available() || !tools::available(&[("tcpdump", "tcpdump")]) {
         return;
     }

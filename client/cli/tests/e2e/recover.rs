@@ -209,7 +209,7 @@ fn a_grown_volume_uses_all_devices_and_is_recovered_with_its_snapshots_and_its_c
 }
 
 #[test]
-fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
+fn stale_metadata_gives_no_new_volume_the_data_of_another() {
     let mut dev = start_with(options(&["--metas", "1"]));
     let live = dev.path().join("meta-1");
     let yesterday = dev.path().join("yesterday");
@@ -253,7 +253,7 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
 }
 
 #[test]
-fn an_old_copy_of_the_metadata_grants_no_generation_again() {
+fn stale_metadata_never_regrants_a_generation() {
     let dir = start_with(options(&["--metas", "1"])).kill_all();
     let live = dir.path().join("meta-1");
     let old = dir.path().join("old");
@@ -340,7 +340,7 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
 }
 
 #[test]
-fn a_drained_node_is_not_called_empty_while_it_has_copies_that_a_recovery_keeps() {
+fn drained_node_is_not_reported_empty_while_recovery_keeps_its_replicas() {
     let mut dev = start_with(options(&["--metas", "1"]));
     for node in ["node-2", "node-3"] {
         dev.kill(node);
@@ -482,7 +482,7 @@ async fn report_forgeries(dev: &Dev, incarnation: u64) {
 }
 
 #[test]
-fn a_recovery_keeps_revocations_and_takes_no_forgery() {
+fn recovery_keeps_revocations_and_rejects_forgeries() {
     let mut dev = start_with(options(&["--metas", "1"]));
     disk(&dev, "demo").write(0, &[5; 4096]);
     for line in [

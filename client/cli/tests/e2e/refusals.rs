@@ -45,7 +45,7 @@ fn running(dev: &Dev) -> BTreeMap<String, i32> {
 }
 
 #[test]
-fn wrong_volumes_are_refused_with_message() {
+fn invalid_volume_requests_are_refused_with_message() {
     let dev = start(&["demo:64M"]);
     let cairn = |args: &[&str]| run(&mut dev.cairn(args));
     refused(&cairn(&["volume", "show", "nothing"]), 3, &["nothing"]);
@@ -82,7 +82,7 @@ fn wrong_volumes_are_refused_with_message() {
 }
 
 #[test]
-fn the_holder_of_a_volume_that_is_deleted_by_force_gets_errors() {
+fn holder_of_force_deleted_volume_gets_errors() {
     let dev = start(&["demo:64M", "trashed:64M", "other:64M"]);
     delete_under_a_guest(&dev, "demo", &["--now"]);
     delete_under_a_guest(&dev, "trashed", &[]);
@@ -145,7 +145,7 @@ fn only_device(dev: &Dev) -> PathBuf {
 }
 
 #[test]
-fn a_foreign_a_truncated_and_a_damaged_device_are_refused_and_left_as_they_are() {
+fn foreign_truncated_and_damaged_devices_are_refused_unmodified() {
     let foreign = node_after(|device| {
         let mut bytes = vec![0; 1 << 20];
         Rng::new(77).fill(&mut bytes);
@@ -161,7 +161,7 @@ fn a_foreign_a_truncated_and_a_damaged_device_are_refused_and_left_as_they_are()
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
+fn port_in_use_is_reported() {
     let mut dev = start(&["demo:64M"]);
     let config = cairn_cli::config::Config::load(&dev.path().join("conf/node-1.toml")).unwrap();
     let address = config.node.unwrap().listen.unwrap();
@@ -236,7 +236,7 @@ fn hello(device: DeviceId, cluster: ClusterId) -> Envelope {
 }
 
 #[test]
-fn nonsense_on_every_socket_takes_nothing_down() {
+fn garbage_on_every_socket_crashes_nothing() {
     let dev = start(&["demo:64M"]);
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[6; 65536]);

@@ -93,7 +93,7 @@ fn metadata_servers_that_all_get_new_addresses_find_each_other() {
 }
 
 #[test]
-fn sighup_changes_what_can_change_and_ends_nothing() {
+fn sighup_reloads_settings_without_stopping_anything() {
     if !tools::available(&[("curl", "curl")]) {
         return;
     }

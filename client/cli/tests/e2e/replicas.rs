@@ -57,7 +57,7 @@ fn restart(dev: &mut Dev, part: &str) {
 }
 
 #[test]
-fn replicas_go_up_and_down_under_checked_writes_while_nodes_and_leaders_are_killed() {
+fn replica_count_changes_under_checked_writes_while_nodes_and_leaders_are_killed() {
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:8M"]).args(&["--metas", "3"]));
     ends(&dev, 0, "volume create vm 8MiB --replicas 1");
     let mut nbd = Connection::open(&dev.socket(), "vm").unwrap();
@@ -118,7 +118,7 @@ fn an_unused_volume_with_few_replicas_is_a_notice_and_follows_its_profile() {
 }
 
 #[test]
-fn a_change_that_the_cluster_cannot_bear_or_that_a_lock_forbids_is_refused() {
+fn infeasible_or_locked_replica_change_is_refused() {
     let mut dev = start(&["demo:8M", "kept:8M"]);
     says(&dev, 6, "volume set demo --replicas 4", "but the cluster has 3");
     says(

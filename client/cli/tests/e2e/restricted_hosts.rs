@@ -46,7 +46,7 @@ fn unprivileged() -> Vec<&'static str> {
 }
 
 #[test]
-fn it_serves_without_direct_io_fallocate_rename_flags_or_ipv6() {
+fn cluster_serves_without_direct_io_fallocate_rename_flags_or_ipv6() {
     deny_on_this_thread(&[
         Denial::DirectIo,
         Denial::Fallocate,
@@ -59,7 +59,7 @@ fn it_serves_without_direct_io_fallocate_rename_flags_or_ipv6() {
 }
 
 #[test]
-fn it_serves_with_one_cpu_1024_open_files_and_no_locked_memory() {
+fn cluster_serves_with_one_cpu_1024_open_files_and_no_locked_memory() {
     if !tools::available(&[("prlimit", "util-linux"), ("taskset", "util-linux")]) {
         return;
     }
@@ -78,7 +78,7 @@ fn it_serves_with_one_cpu_1024_open_files_and_no_locked_memory() {
 
 /// A preloaded library makes `sched_getaffinity` report 64 CPUs, which is where Rust's standard library counts them.
 #[test]
-fn its_threads_stay_bounded_with_64_cpus() {
+fn thread_count_stays_bounded_with_64_cpus() {
     if !tools::available(&[("cc", "gcc"), ("prlimit", "util-linux")]) {
         return;
     }
@@ -134,7 +134,7 @@ impl Drop for MemoryCgroup {
 }
 
 #[test]
-fn it_writes_more_than_its_cgroup_of_2_gib_holds_even_through_the_page_cache() {
+fn cluster_writes_more_than_its_2_gib_cgroup_even_through_page_cache() {
     let Ok(cgroup) = MemoryCgroup::create(2 << 30) else {
         tools::skip("needs root, and the memory controller of cgroups");
         return;
@@ -157,7 +157,7 @@ fn it_writes_more_than_its_cgroup_of_2_gib_holds_even_through_the_page_cache() {
 }
 
 #[test]
-fn it_serves_over_tcp_when_the_abstract_sockets_are_not_available() {
+fn cluster_serves_over_tcp_without_abstract_sockets() {
     let dir = cluster_dir();
     let occupy = |port| {
         let name = SocketAddr::from_abstract_name(format!("cairn-device-127.0.0.1:{port}")).unwrap();
@@ -173,7 +173,7 @@ fn it_serves_over_tcp_when_the_abstract_sockets_are_not_available() {
 }
 
 #[test]
-fn it_serves_from_a_long_path_with_spaces_and_its_hints_can_be_pasted() {
+fn cluster_serves_from_long_path_with_spaces_and_hints_can_be_pasted() {
     let name = format!("it's a {}", "long, long name ".repeat(8));
     let dir = DevDir::with_prefix(Path::new(env!("CARGO_TARGET_TMPDIR")), &name).unwrap();
     let mut dev = assert_serves(start(DevOptions::new(cairn()), dir));
@@ -210,7 +210,7 @@ fn it_serves_from_a_long_path_with_spaces_and_its_hints_can_be_pasted() {
 }
 
 #[test]
-fn a_read_only_home_matters_only_if_the_cluster_is_to_be_there() {
+fn read_only_home_matters_only_if_it_would_hold_the_cluster() {
     let home = tempfile::tempdir().unwrap();
     fs::set_permissions(&home, fs::Permissions::from_mode(0o500)).unwrap();
     let launcher = unprivileged();
@@ -228,7 +228,7 @@ fn a_read_only_home_matters_only_if_the_cluster_is_to_be_there() {
 
 /// There is no safe fallback: without locks, two nodes could write to one device.
 #[test]
-fn a_file_system_without_locks_is_refused_with_the_cure() {
+fn file_system_without_locks_is_refused_with_advice() {
     let dir = cluster_dir();
     deny_on_this_thread(&[Denial::Flock]);
     let error = Dev::start(DevOptions::new(cairn()), dir).unwrap_err().to_string();

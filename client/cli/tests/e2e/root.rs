@@ -81,7 +81,7 @@ pub(crate) fn replace_root(dev: &Dev) {
 }
 
 #[test]
-fn the_root_is_replaced_under_load_and_waits_for_a_host_that_is_away() {
+fn root_rotation_works_under_load_and_waits_for_offline_host() {
     let mut dev = start_with(options(&[]).local_tls(true));
     ask(&dev, "volume create idle 8M");
     disk(&dev, "idle").write(0, &[7; 4096]);

@@ -76,7 +76,7 @@ fn wait_gauge(dev: &Dev, code: &str, count: f64) {
 }
 
 #[test]
-fn each_alert_fires_and_ends() {
+fn each_alert_rule_fires_and_resolves() {
     if available(&[("promtool", "prometheus")]) {
         run(Command::new("promtool")
             .args(["test", "rules", "cairn.rules.test.yml"])
@@ -86,7 +86,7 @@ fn each_alert_fires_and_ends() {
 }
 
 #[test]
-fn metadata_servers_are_down_few_or_ahead() {
+fn runbook_resolves_metadata_server_outage_count_and_clock_problems() {
     if !available(&[("faketime", "faketime")]) {
         return;
     }
@@ -117,7 +117,7 @@ fn metadata_servers_are_down_few_or_ahead() {
 }
 
 #[test]
-fn the_disk_of_a_metadata_server_is_slow_or_takes_no_backup() {
+fn runbook_resolves_slow_metadata_disk_and_old_backup() {
     if !available(&[("faketime", "faketime"), ("strace", "strace")]) {
         return;
     }
@@ -157,7 +157,7 @@ fn the_disk_of_a_metadata_server_is_slow_or_takes_no_backup() {
 }
 
 #[test]
-fn nodes_are_down() {
+fn runbook_resolves_node_outages() {
     let (mut dev, runbook) = start("1", "3");
     run_all(&dev, &["snapshot create demo@s", "volume clone demo@s clone"]);
     for node in ["node-1", "node-2", "node-3"] {
@@ -262,7 +262,7 @@ fn swap(dev: &Dev, node: &str) {
 }
 
 #[test]
-fn disks_are_lost_or_forget() {
+fn runbook_resolves_lost_disks_and_lost_writes() {
     let (mut dev, runbook) = start("1", "3");
     let mut guest = disk(&dev, "demo");
     let device = device_file(&dev, "node-3");
@@ -301,7 +301,7 @@ fn disks_are_lost_or_forget() {
 }
 
 #[test]
-fn a_node_is_revoked() {
+fn runbook_resolves_revoked_node() {
     let (mut dev, runbook) = start("1", "3");
     ask(&dev, "access create stolen --role node --out stolen.cairn");
     let mut node = Command::new(cairn());
@@ -328,7 +328,7 @@ fn a_node_is_revoked() {
 }
 
 #[test]
-fn a_scrub_is_late_and_finds_a_block_that_no_replica_has() {
+fn runbook_resolves_late_scrub_and_lost_block() {
     let (mut dev, runbook) = start("1", "3");
     ask(&dev, "volume create left.copying 1M");
     disk(&dev, "demo").write(4096, &vec![2; 4 * MIB]);
@@ -368,7 +368,7 @@ fn a_scrub_is_late_and_finds_a_block_that_no_replica_has() {
 }
 
 #[test]
-fn a_device_is_full() {
+fn runbook_resolves_full_device() {
     let (dev, runbook) = start("1", "1");
     let capacity_mib = ask(&dev, "status")["capacity_bytes"].as_u64().unwrap() >> 20;
     for (name, mib) in [("large", capacity_mib * 85 / 100), ("rest", 64)] {
@@ -389,7 +389,7 @@ fn a_device_is_full() {
 }
 
 #[test]
-fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
+fn tenant_at_quota_raises_no_operator_problem() {
     let (dev, runbook) = start("1", "1");
     run_all(
         &dev,
@@ -439,7 +439,7 @@ fn a_tenant_at_its_quotas_is_no_problem_of_the_operator() {
 }
 
 #[test]
-fn the_metadata_is_lost_twice() {
+fn runbook_resolves_two_metadata_losses() {
     let (mut dev, runbook) = start("1", "3");
     run_all(&dev, &["snapshot create demo@s", "volume clone demo@s clone"]);
     disk(&dev, "clone").write(4096, &[2; 4096]);

@@ -210,7 +210,7 @@ fn a_console_is_added_with_a_credential_of_its_own_and_a_certificate_for_its_add
 }
 
 #[test]
-fn a_failed_check_changes_nothing_and_names_the_cure() {
+fn failed_check_changes_nothing_and_suggests_a_fix() {
     let network = Loopback::lease();
     let mut host = Host::new(&network, 1);
     let used = File::create(host.path("used")).unwrap();
@@ -377,7 +377,7 @@ fn three_hosts(network: &Loopback) -> [Host; 3] {
 }
 
 #[test]
-fn three_hosts_are_set_up_and_only_one_may_leave_a_guest() {
+fn three_hosts_are_set_up_and_only_one_may_shut_down_while_a_guest_runs() {
     let network = Loopback::lease();
     let [mut first, mut second, third] = three_hosts(&network);
     let fourth = Host::new(&network, 4);

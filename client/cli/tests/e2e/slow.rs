@@ -230,7 +230,7 @@ fn stage_ms(found: &Value, stage: &str) -> u64 {
 }
 
 #[test]
-fn one_slow_disk_and_two_slow_disks_are_named_and_cured() {
+fn one_or_two_slow_disks_are_identified_and_resolved() {
     if !can_mount() {
         return;
     }
@@ -258,7 +258,7 @@ fn one_slow_disk_and_two_slow_disks_are_named_and_cured() {
 }
 
 #[test]
-fn a_limit_a_slow_link_a_loud_neighbour_and_a_rebuild_are_named() {
+fn slowness_is_attributed_to_limit_link_noisy_neighbour_or_rebuild() {
     if !can_mount() {
         return;
     }
@@ -319,7 +319,7 @@ fn a_limit_a_slow_link_a_loud_neighbour_and_a_rebuild_are_named() {
 }
 
 #[test]
-fn an_index_that_does_not_fit_and_a_starved_export_are_named() {
+fn slowness_is_attributed_to_oversized_index_or_starved_export() {
     // A block in each chunk makes a large index out of little data.
     const CHUNKS: u64 = 40_000;
     let mut rig = Rig::new(1);

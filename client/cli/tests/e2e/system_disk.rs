@@ -159,7 +159,7 @@ fn a_filling_disk_is_reported_and_the_servers_work_on_their_reserve() {
 }
 
 #[test]
-fn servers_without_any_space_start_by_themselves_once_there_is_some() {
+fn servers_on_full_disk_start_once_space_is_available() {
     let dir = tempfile::tempdir().unwrap();
     let Some((mut cluster, disks)) = on_small_disks(dir.path()) else {
         return;
@@ -181,7 +181,7 @@ fn servers_without_any_space_start_by_themselves_once_there_is_some() {
 }
 
 #[test]
-fn a_server_that_runs_out_of_descriptors_continues_by_itself() {
+fn server_out_of_descriptors_recovers_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = cluster(dir.path(), 3, 0);
     cluster.begin().unwrap();
@@ -299,7 +299,7 @@ fn with_lone_servers(scenario: impl Fn(LoneServer<'_>, &mut dyn Iterator<Item = 
 }
 
 #[test]
-fn the_space_runs_out_at_each_write_of_the_creation_and_the_first_start() {
+fn enospc_at_each_write_of_creation_and_first_start_is_survived() {
     with_lone_servers(|mut server, steps| {
         for step in steps {
             server.dir = server.disk.path().join(format!("meta-{step}"));
@@ -315,7 +315,7 @@ fn the_space_runs_out_at_each_write_of_the_creation_and_the_first_start() {
 }
 
 #[test]
-fn the_space_runs_out_at_each_write_of_a_restart_and_an_append() {
+fn enospc_at_each_write_of_restart_and_append_is_survived() {
     with_lone_servers(|server, steps| {
         let mut tenants = vec!["first".to_string()];
         server.init();
@@ -369,7 +369,7 @@ fn an_export_serves_guests_and_writes_its_files_when_there_is_space_again() {
 
 /// The units do not restart a service that exits with the code 2, which stands for an invalid configuration.
 #[test]
-fn a_read_error_of_the_system_disk_is_no_invalid_configuration() {
+fn system_disk_read_error_is_not_reported_as_invalid_configuration() {
     let Some(disk) = FullDisk::mount() else { return };
     let outcome = |line: &str| run(Command::new(cairn()).args(line.split(' ')).current_dir(disk.path()));
     fs::write(disk.path().join("cairn.toml"), "version = 1\n").unwrap();

@@ -103,7 +103,7 @@ impl Writer {
 }
 
 #[test]
-fn connections_go_from_process_to_process() {
+fn takeover_passes_connections_between_processes() {
     let dev = start(&["unix:8M", "named:8M", "plain:8M", "idle:8M", "unused:8M", "tls:8M"]);
     ends(&dev, 0, "volume create shared 8M --shared --encrypt");
     let mut export = Export::start(&mut command(&dev));
@@ -215,7 +215,7 @@ impl Impostor {
 }
 
 #[test]
-fn a_take_over_that_fails_costs_the_guests_of_the_other_process_nothing() {
+fn failed_takeover_does_not_affect_guests_of_other_process() {
     let dev = start(&["a:8M", "b:8M"]);
     let export = Export::start(&mut command(&dev));
     let mut guest = open(&dev, "a:guest");

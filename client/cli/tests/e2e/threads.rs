@@ -12,7 +12,7 @@ use crate::support::cluster::json;
 use crate::support::start;
 
 #[test]
-fn metrics_say_how_much_was_read_ahead_and_used() {
+fn metrics_report_read_ahead_and_its_use() {
     let dev = start(&["a:8M"]);
     let mut guest = Connection::open(&dev.socket(), "a").unwrap();
     guest.write(0, &vec![1; 4 << 20]);
@@ -29,7 +29,7 @@ fn metrics_say_how_much_was_read_ahead_and_used() {
 }
 
 #[test]
-fn status_and_metrics_say_what_each_thread_does() {
+fn status_and_metrics_report_per_thread_activity() {
     let dev = start(&["a:8M", "b:8M", "c:8M"]);
     let mut guests = ["a", "b"].map(|name| Connection::open(&dev.socket(), name).unwrap());
     guests.iter_mut().for_each(|guest| guest.write(0, &[1; 4096]));

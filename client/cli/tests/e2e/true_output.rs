@@ -28,7 +28,7 @@ fn wait_for_output(dev: &Dev, line: &str, text: &str) -> String {
 }
 
 #[test]
-fn three_hosts_are_promised_no_rebuild() {
+fn status_promises_no_rebuild_with_three_hosts() {
     let mut dev = cluster("1", "3");
     dev.kill("node-3");
     let status = wait_for_output(&dev, "status", "node-3  down");
@@ -63,7 +63,7 @@ fn a_cut_off_host_reports_that_its_guest_is_blocked() {
 }
 
 #[test]
-fn resize_says_whether_the_guest_sees_the_new_size() {
+fn resize_reports_whether_guest_sees_new_size() {
     let dev = cluster("1", "1");
     let mut nbd = Connection::open(&dev.socket(), "v").unwrap();
     nbd.write(0, b"data");

@@ -9,7 +9,7 @@ use crate::support::runbook::Runbook;
 use crate::support::start;
 
 #[test]
-fn status_names_the_volume_of_a_guest_that_waits_until_it_is_answered() {
+fn status_names_volume_of_blocked_guest_until_io_completes() {
     let mut dev = start(&["stuck:8M", "idle:8M"]);
     let mut nbd = Connection::open(&dev.socket(), "stuck").unwrap();
     nbd.write(0, &[1; 4096]);

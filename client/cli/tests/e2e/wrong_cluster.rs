@@ -29,7 +29,7 @@ fn found_another(cluster: &mut Cluster) {
 }
 
 #[test]
-fn nodes_and_guests_go_on_and_the_devices_know_what_they_hold() {
+fn nodes_and_guests_survive_wrong_cluster_and_devices_keep_their_records() {
     let dir = cluster_dir();
     let mut cluster = Cluster::new(ClusterOptions {
         program: cairn().into(),

@@ -12,7 +12,7 @@ use cairn_trust::Credential;
 use crate::golden;
 
 #[test]
-fn keys_are_written_and_read_as_before() {
+fn key_encoding_matches_golden_files() {
     let owner = KeyOwner {
         cluster: CLUSTER,
         volume: VolumeId(7),

@@ -23,7 +23,7 @@ fn decode_changed(mut frame: Vec<u8>) -> Option<Result<Envelope, FrameError>> {
 }
 
 #[test]
-fn messages_are_written_and_read_as_before() {
+fn message_encoding_matches_golden_files() {
     let mut written = Samples::new();
     for message in messages() {
         let mut names = (1..).map(|number| format!("{} {number}", message.name()));
@@ -65,7 +65,7 @@ fn each_type_of_message_has_a_sample() {
 }
 
 #[test]
-fn the_messages_of_a_take_over_are_written_and_read_as_before() {
+fn takeover_message_encoding_matches_golden_files() {
     use cairn_export::takeover::Message;
     let mut written = Samples::new();
     for (number, message) in Message::samples().iter().enumerate() {

@@ -37,7 +37,7 @@ fn samples_of_all_levels(of_level: impl Fn(&mut SchemaFacts) -> Samples) -> Samp
 }
 
 #[test]
-fn commands_are_written_and_read_as_each_level_wrote_them() {
+fn command_encoding_matches_golden_files_of_each_level() {
     let encode = |logged: Logged| {
         let bytes = logged.encode().unwrap();
         assert_eq!(Logged::decode(&bytes).as_ref(), Ok(&logged));
@@ -48,7 +48,7 @@ fn commands_are_written_and_read_as_each_level_wrote_them() {
 }
 
 #[test]
-fn the_state_is_written_as_each_level_wrote_it() {
+fn state_encoding_matches_golden_files_of_each_level() {
     let written = samples_of_all_levels(|layouts| {
         Samples::from([
             ("state".into(), samples::state(layouts).encode()),
@@ -59,7 +59,7 @@ fn the_state_is_written_as_each_level_wrote_it() {
 }
 
 #[test]
-fn the_messages_of_raft_are_written_and_read_as_before() {
+fn raft_message_encoding_matches_golden_files() {
     let mut message = Message {
         to: 1,
         from: 2,

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_may_fail_only_if_all_would_survive_it() {
+    fn overview_claims_failure_tolerance_only_if_everything_would_survive() {
         let well = ClusterStatus {
             volumes: 1,
             members: vec![Member::default(); 3],

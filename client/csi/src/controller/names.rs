@@ -58,7 +58,7 @@ mod tests {
 
     /// With other names, the next version would not find what a repeated call has made.
     #[test]
-    fn names_are_stable_and_fit() {
+    fn generated_names_are_stable_and_within_length_limit() {
         assert_eq!(clean("", "pvc-1.a_b"), "pvc-1.a_b");
         assert_eq!(clean("alpha/", "db[0]"), "alpha/db-0-f8fb9985507e5ae6");
         assert_eq!(clean("", "/ä"), "325e06d160ffb27b");

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_names_devices_failures_and_mounts_that_appear_twice() {
+    fn mount_table_parses_devices_failures_and_duplicate_mounts() {
         let table = Table::parse(
             "1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n\
              2 1 8:1 /data /kubelet rw shared:1 - ext4 /dev/sda1 rw\n\

@@ -64,7 +64,7 @@ fn assert_refused(opened: Result<Client, String>, words: &str) {
 }
 
 #[test]
-fn all_answers_arrive_although_the_client_reads_late_and_has_said_goodbye() {
+fn all_replies_arrive_when_client_reads_late_after_disconnect_request() {
     let world = tls_world();
     let mut client = open(&world, &owner(Role::Guest, None), "disk").unwrap();
     let data = (0..=250).collect::<Vec<u8>>().repeat(8192);
@@ -82,7 +82,7 @@ fn all_answers_arrive_although_the_client_reads_late_and_has_said_goodbye() {
 }
 
 #[test]
-fn requests_that_wait_within_tls_are_served_without_a_word_of_the_kernel() {
+fn requests_buffered_in_tls_are_served_without_socket_readiness() {
     let world = tls_world();
     let mut client = open(&world, &owner(Role::Guest, None), "disk").unwrap();
     let flush = [&b"\x25\x60\x95\x13\0\0\0\x03"[..], &[0; 20]].concat();
@@ -91,7 +91,7 @@ fn requests_that_wait_within_tls_are_served_without_a_word_of_the_kernel() {
 }
 
 #[test]
-fn a_connection_ends_with_its_certificate_and_survives_a_new_key_of_the_export() {
+fn connection_ends_when_certificate_is_revoked_or_expires_and_survives_export_rekey() {
     let world = tls_world();
     let kept = owner(Role::Guest, None);
     let revoked = owner(Role::Guest, None);
@@ -112,7 +112,7 @@ fn a_connection_ends_with_its_certificate_and_survives_a_new_key_of_the_export()
 }
 
 #[test]
-fn a_certificate_counts_once_the_revoked_keys_are_known_and_only_for_what_it_names() {
+fn certificate_is_accepted_only_after_revocation_list_arrives_and_for_its_volumes() {
     // This export would serve all volumes to a client without TLS.
     let mut config = ExportConfig::default();
     config.access.plain_tcp = true;
@@ -139,7 +139,7 @@ fn a_certificate_counts_once_the_revoked_keys_are_known_and_only_for_what_it_nam
 }
 
 #[test]
-fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
+fn neither_unauthenticated_peers_nor_one_guest_exhaust_connection_slots() {
     let world = tls_world();
     let greedy = owner(Role::Guest, None);
     let _held: Vec<Client> = (0..CONNECTIONS_PER_KEY_MAX)
@@ -161,7 +161,7 @@ fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
 }
 
 #[test]
-fn an_unauthenticated_peer_has_few_bytes_and_little_time() {
+fn unauthenticated_peer_has_byte_and_time_limits() {
     let world = tls_world();
     let mut silent = greeted(&world);
     let mut talker = greeted(&world);

@@ -7,7 +7,7 @@ fn probes(world: &World) -> usize {
 }
 
 #[test]
-fn only_what_a_hypervisor_reads_before_its_guest_runs_may_leave_the_volume_to_its_holder() {
+fn only_hypervisor_reads_before_guest_start_may_avoid_attaching() {
     let world = World::start();
     let mut probing = world.client();
     probing.read_at(0, 2048);
@@ -30,7 +30,7 @@ fn only_what_a_hypervisor_reads_before_its_guest_runs_may_leave_the_volume_to_it
 }
 
 #[test]
-fn all_that_a_read_only_export_is_asked_may_leave_the_volume_to_its_holder() {
+fn all_requests_to_read_only_export_may_avoid_attaching() {
     let world = World::with(ExportConfig {
         read_only: true,
         ..ExportConfig::default()
@@ -41,7 +41,7 @@ fn all_that_a_read_only_export_is_asked_may_leave_the_volume_to_its_holder() {
 }
 
 #[test]
-fn a_volume_that_was_taken_over_is_opened_anew_for_who_comes_while_others_still_have_it() {
+fn taken_over_volume_is_reopened_for_new_client_while_old_ones_remain() {
     let world = World::start();
     let mut old = world.client();
     old.write_at(0, &[1; 512]);

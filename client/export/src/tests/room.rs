@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_volume_without_room_is_given_no_more() {
+fn saturated_volume_gets_no_more_requests() {
     let world = World::start();
     let mut client = world.client();
     let mut other = world.client();
@@ -43,7 +43,7 @@ fn a_deep_queue_does_not_starve_another_client_of_the_volume() {
 }
 
 #[test]
-fn a_client_that_leaves_in_the_middle_leaves_no_trace() {
+fn client_disconnecting_mid_request_leaves_no_trace() {
     let world = World::start();
     world.change(|shared| shared.hold = true);
     let mut gone = world.client();
@@ -61,7 +61,7 @@ fn a_client_that_leaves_in_the_middle_leaves_no_trace() {
 }
 
 #[test]
-fn what_a_client_had_not_begun_when_it_went_does_not_come_over_its_successors_writes() {
+fn unstarted_writes_of_departed_client_do_not_overwrite_its_successor() {
     for (tcp, threads) in [(false, 1), (true, 1), (false, 2), (true, 2)] {
         let world = World::with_threads(threads);
         let mut gone = match tcp {
@@ -85,7 +85,7 @@ fn what_a_client_had_not_begun_when_it_went_does_not_come_over_its_successors_wr
 }
 
 #[test]
-fn a_client_that_has_gone_holds_neither_its_place_nor_its_volume() {
+fn departed_client_releases_its_slot_and_volume() {
     let world = World::start();
     world.change(|shared| shared.hold = true);
     let mut gone = world.client();
@@ -96,7 +96,7 @@ fn a_client_that_has_gone_holds_neither_its_place_nor_its_volume() {
 }
 
 #[test]
-fn a_client_that_only_sends_no_more_gets_all_its_answers() {
+fn half_closed_client_gets_all_replies() {
     let world = World::start();
     let stream = UnixStream::connect(world.socket()).unwrap();
     stream.set_read_timeout(Some(BOUND)).unwrap();
@@ -118,7 +118,7 @@ fn a_client_that_only_sends_no_more_gets_all_its_answers() {
 }
 
 #[test]
-fn a_client_that_reads_no_answers_is_not_read_any_more() {
+fn client_that_reads_no_replies_gets_backpressure() {
     let world = World::start();
     let mut greedy = world.client();
     for cookie in 0..64 {
@@ -149,7 +149,7 @@ fn greedy_clients(world: &World) -> Vec<Client> {
 }
 
 #[test]
-fn with_too_much_held_each_client_goes_on_with_its_share() {
+fn each_client_continues_with_its_share_under_memory_pressure() {
     let world = World::start();
     let mut begun = greedy_clients(&world);
     let mut other = world.client();
@@ -177,7 +177,7 @@ fn with_too_much_held_each_client_goes_on_with_its_share() {
 }
 
 #[test]
-fn what_a_client_held_that_has_gone_is_there_for_the_others_at_once() {
+fn memory_of_departed_client_is_available_to_others_immediately() {
     let world = World::start();
     let mut begun = greedy_clients(&world);
     let mut other = world.client();

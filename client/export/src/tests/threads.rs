@@ -8,7 +8,7 @@ fn told(core: &Mutex<Shared>) -> Vec<String> {
 }
 
 #[test]
-fn all_connections_of_a_volume_meet_on_one_thread_and_another_volume_gets_another() {
+fn connections_of_a_volume_share_one_thread_and_other_volume_gets_another() {
     let world = World::with_threads(2);
     world.client().write_at(0, &[1; 512]);
     wait("it is closed", || world.count("close") == 1);
@@ -52,7 +52,7 @@ fn a_volume_that_is_open_on_another_thread_is_served_without_meta() {
 }
 
 #[test]
-fn a_request_right_behind_the_handshake_moves_with_its_connection() {
+fn request_pipelined_after_handshake_moves_with_its_connection() {
     let world = World::with_threads(2);
     let mut stream = UnixStream::connect(world.socket()).unwrap();
     stream.set_read_timeout(Some(BOUND)).unwrap();
@@ -67,7 +67,7 @@ fn a_request_right_behind_the_handshake_moves_with_its_connection() {
 }
 
 #[test]
-fn connections_that_have_moved_keep_their_places_until_they_end() {
+fn moved_connections_keep_their_slots_until_closed() {
     let world = World::with_threads(2);
     let try_one = || {
         let stream = Box::new(UnixStream::connect(world.socket()).unwrap());
@@ -81,7 +81,7 @@ fn connections_that_have_moved_keep_their_places_until_they_end() {
 }
 
 #[test]
-fn the_end_waits_for_all_threads() {
+fn shutdown_waits_for_all_threads() {
     let mut world = World::with_threads(3);
     let mut client = world.client();
     world.change(|shared| shared.hold = true);
@@ -99,7 +99,7 @@ fn the_end_waits_for_all_threads() {
 }
 
 #[test]
-fn the_death_of_one_thread_is_the_end_of_the_export() {
+fn death_of_one_thread_stops_the_export() {
     let world = World::with_threads(2);
     let poison = || {
         let _held = world.shared();

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_a_process_nor_a_user_takes_all_places() {
+    fn no_process_or_user_exhausts_all_slots() {
         let mut applicants = Applicants::default();
         let mut fill = |user, process| {
             let process = Some(process);

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_memory_can_end_the_process() {
+    fn invalid_guest_memory_cannot_crash_process() {
         let window = |offset, bytes| Window { offset, bytes };
         let unsealed = || {
             let file = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();

@@ -77,7 +77,7 @@ fn restored(file: Vec<u8>, size: usize) -> Result<(Vec<u8>, Option<Lineage>), Fa
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
     #[test]
-    fn an_increment_gives_the_disk_and_a_shortened_one_fails(
+    fn incremental_image_yields_disk_and_truncated_one_fails(
         changes in vec((prop_oneof![0..3usize, 0..5000usize], prop_oneof![1..20usize, 1..3000usize], 0..3u8), 1..8),
         is_fine: bool,
     ) {
@@ -102,7 +102,7 @@ fn no_wrong_byte_in_a_header_or_table_causes_a_panic() {
 }
 
 #[test]
-fn a_pipe_is_read_far_ahead_and_a_little_back() {
+fn pipe_supports_long_forward_and_short_backward_seeks() {
     let step = crate::limits::PIPE_LOOK_BACK_BYTES;
     let mut bytes = vec![0; 3 * step as usize + 1];
     (bytes[2 * step as usize], bytes[3 * step as usize]) = (2, 3);

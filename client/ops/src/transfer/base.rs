@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_cut_ranges() {
+    fn subtract_ranges_removes_gaps() {
         let left = subtract_ranges([0..10, 20..30, 40..50].into_iter(), &[0..2, 5..6, 8..25, 40..60]);
         assert_eq!(left, [2..5, 6..8, 25..30]);
     }

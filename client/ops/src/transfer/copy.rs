@@ -265,7 +265,7 @@ mod tests {
     use crate::image::Content;
 
     #[test]
-    fn stages_have_each_byte_of_data_behind_the_offset_once() {
+    fn copy_stages_cover_each_data_byte_after_offset_once() {
         const MIB: u64 = 1 << 20;
         let mut layout = Layout::full(100 * MIB + 512);
         for bytes in [

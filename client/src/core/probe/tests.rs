@@ -294,7 +294,7 @@ impl World {
 }
 
 #[test]
-fn what_meta_said_before_a_read_had_its_answers_does_not_confirm_it() {
+fn meta_response_from_before_read_completed_does_not_confirm_it() {
     let mut world = World::new();
     let is_question = |what: &Travelling| matches!(what, Travelling::Question);
     let is_told = |what: &Travelling| matches!(what, Travelling::Told(_));
@@ -318,7 +318,7 @@ fn what_meta_said_before_a_read_had_its_answers_does_not_confirm_it() {
 }
 
 #[test]
-fn what_comes_when_a_read_has_all_that_it_needs_does_not_spoil_it() {
+fn responses_after_read_completion_do_not_invalidate_it() {
     let mut world = World::new();
     world.read();
     world.deliver(|what| !matches!(what, Travelling::Request(..)));

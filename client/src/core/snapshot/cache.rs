@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extent_replaces_those_that_it_overlaps_and_the_oldest_ones_make_room() {
+    fn cached_extent_replaces_overlaps_and_oldest_are_evicted() {
         let mut cache = Cache::new(8 * BLOCK_BYTES as u64);
         for (start, end) in [(0, 3), (4, 6), (6, 7)] {
             insert(&mut cache, start, end);

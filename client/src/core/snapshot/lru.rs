@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_entry_that_was_not_used_for_longest_goes() {
+    fn least_recently_used_entry_is_evicted() {
         let mut lru = Lru::new(2);
         [1, 2, 2].into_iter().for_each(|key| lru.insert(key, ()));
         assert!(lru.get(1).is_some());

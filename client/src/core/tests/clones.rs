@@ -245,7 +245,7 @@ fn a_snapshot_is_read_and_listed_without_an_attachment_until_it_is_deleted() {
 }
 
 #[test]
-fn a_read_passes_members_that_are_silent_or_refuse_and_waits_if_all_do() {
+fn snapshot_read_skips_unresponsive_or_refusing_members_and_waits_if_all_are() {
     let mut bench = Bench::of_kind(snapshot());
     bench.shown(2, 1).unwrap();
     bench.node(1).mute = true;
@@ -345,7 +345,7 @@ fn the_cache_fetches_only_what_is_missing_and_joins_it_with_what_it_has() {
 }
 
 #[test]
-fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
+fn cached_holes_do_not_outlive_origin() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     assert_eq!(bench.shown(0, 1).unwrap(), [1]);
     bench.put(MIDDLE, 0, 21);
@@ -355,7 +355,7 @@ fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
 }
 
 #[test]
-fn what_was_cached_as_unwritten_does_not_outlive_an_origin_whose_end_a_recovery_has_forgotten() {
+fn cached_holes_do_not_outlive_origin_whose_removal_recovery_forgot() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     assert_eq!(bench.shown(0, 1).unwrap(), [1]);
     bench.put(MIDDLE, 0, 21);
@@ -455,7 +455,7 @@ fn a_write_that_waited_for_the_attachment_stays_within_the_size_after_a_rollback
 }
 
 #[test]
-fn a_clone_that_is_closed_while_attaching_starts_no_operation_when_its_origins_arrive() {
+fn clone_closed_while_attaching_starts_no_operation_when_origins_arrive() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     bench.asked.clear();
     let (volume, op) = (V, OpId(1));

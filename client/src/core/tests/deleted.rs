@@ -30,7 +30,7 @@ fn the_holder_of_a_deleted_volume_gets_errors_and_neither_zeroes_nor_acknowledge
 }
 
 #[test]
-fn a_volume_that_was_deleted_while_its_guest_slept_and_nodes_were_started_again_is_not_served_empty() {
+fn volume_deleted_during_guest_pause_and_node_restart_is_not_served_empty() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.unknown = true;
@@ -48,7 +48,7 @@ fn a_volume_that_was_deleted_while_its_guest_slept_and_nodes_were_started_again_
 }
 
 #[test]
-fn a_replica_is_made_anew_when_meta_has_said_that_the_volume_exists() {
+fn replica_is_recreated_once_meta_confirms_volume_exists() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.meta_down = true;
@@ -72,7 +72,7 @@ fn a_replica_is_made_anew_when_meta_has_said_that_the_volume_exists() {
 }
 
 #[test]
-fn what_meta_does_not_know_and_devices_keep_is_served_on() {
+fn volume_unknown_to_meta_but_present_on_devices_is_still_served() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.unknown = true;

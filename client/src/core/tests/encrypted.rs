@@ -26,7 +26,7 @@ fn reopen(bench: &mut Bench) {
 }
 
 #[test]
-fn a_write_asks_for_the_volume_and_waits_for_the_committed_key() {
+fn write_attaches_volume_and_waits_for_committed_key() {
     let mut bench = Bench::new();
     reopen(&mut bench);
     bench.write(7, 0);

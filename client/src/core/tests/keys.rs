@@ -68,7 +68,7 @@ fn a_rotation_replaces_one_connection_at_a_time_under_the_same_generation() {
 }
 
 #[test]
-fn without_meta_the_old_key_serves_on_also_for_new_connections() {
+fn old_key_keeps_working_for_new_connections_without_meta() {
     let mut bench = Bench::attached();
     bench.meta_down = true;
     bench.rotate();
@@ -94,7 +94,7 @@ fn an_attachment_that_gets_no_new_capability_ends() {
 }
 
 #[test]
-fn a_revoked_client_ends_what_waits() {
+fn revoked_client_fails_pending_operations() {
     let mut bench = Bench::attached();
     bench.nodes.values_mut().for_each(|node| node.mute = true);
     bench.write(2, 0);

@@ -37,7 +37,7 @@ fn questions_in(bench: &mut Bench, span: Duration) -> usize {
 }
 
 #[test]
-fn where_a_device_is_that_stays_away_is_asked_for_all_volumes_at_once_and_less_and_less_often() {
+fn address_lookup_of_offline_device_is_batched_with_backoff() {
     let mut bench = without_a_device();
     let asked = questions_in(&mut bench, Duration::from_secs(30));
     assert!((3..=6).contains(&asked), "{asked} questions in the first half minute");
@@ -46,7 +46,7 @@ fn where_a_device_is_that_stays_away_is_asked_for_all_volumes_at_once_and_less_a
 }
 
 #[test]
-fn nobody_asks_where_a_device_is_that_no_group_names_any_more() {
+fn no_address_lookup_for_device_outside_all_groups() {
     let mut bench = without_a_device();
     for config in &mut bench.configs {
         config.epoch = Epoch(2);

@@ -47,7 +47,7 @@ impl Bench {
 }
 
 #[test]
-fn who_only_probes_leaves_the_volume_to_its_holder_and_who_writes_takes_it() {
+fn probe_leaves_volume_to_its_holder_and_write_takes_it_over() {
     let mut bench = Bench::held_by_another();
     bench.probe(1, 0);
     bench.assert_read(1, 1);
@@ -80,7 +80,7 @@ fn who_only_probes_leaves_the_volume_to_its_holder_and_who_writes_takes_it() {
 }
 
 #[test]
-fn a_probe_at_what_nobody_holds_attaches_it() {
+fn probe_of_detached_volume_attaches_it() {
     let mut bench = Bench::new();
     bench.probe(1, 0);
     bench.assert_read(1, 0);
@@ -88,7 +88,7 @@ fn a_probe_at_what_nobody_holds_attaches_it() {
 }
 
 #[test]
-fn who_attaches_a_volume_right_after_a_probe_has_found_nobody_keeps_it() {
+fn client_attaching_right_after_a_probe_found_no_holder_keeps_volume() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.tell(Event::CloseVolume { volume: V });
@@ -110,7 +110,7 @@ fn who_attaches_a_volume_right_after_a_probe_has_found_nobody_keeps_it() {
 }
 
 #[test]
-fn a_volume_that_was_attached_to_be_probed_is_probed_beside_who_takes_it() {
+fn probe_continues_after_another_client_takes_volume_attached_for_probing() {
     let mut bench = Bench::new();
     bench.probe(1, 0);
     bench.assert_read(1, 0);
@@ -159,7 +159,7 @@ fn a_read_only_device_reads_on_when_the_writer_of_its_export_loses_the_volume() 
 }
 
 #[test]
-fn a_probe_waits_for_who_is_away_and_takes_nothing() {
+fn probe_waits_for_offline_members_without_taking_over() {
     let mut bench = Bench::held_by_another();
     bench.meta_down = true;
     bench.nodes.values_mut().for_each(|node| node.mute = true);
@@ -175,7 +175,7 @@ fn a_probe_waits_for_who_is_away_and_takes_nothing() {
 }
 
 #[test]
-fn an_operation_that_needs_the_volume_takes_the_probes_before_it_along() {
+fn operation_that_attaches_also_serves_earlier_probes() {
     let mut bench = Bench::held_by_another();
     bench.nodes.values_mut().for_each(|node| node.mute = true);
     bench.probe(1, 0);
@@ -186,7 +186,7 @@ fn an_operation_that_needs_the_volume_takes_the_probes_before_it_along() {
 }
 
 #[test]
-fn devices_that_were_started_again_are_sealed_for_their_holder() {
+fn restarted_devices_are_resealed_for_their_holder() {
     let mut bench = Bench::held_by_another();
     // The holder may have died with them.
     bench.nodes.values_mut().for_each(|node| node.unsealed = true);
@@ -197,7 +197,7 @@ fn devices_that_were_started_again_are_sealed_for_their_holder() {
 }
 
 #[test]
-fn closing_a_volume_that_was_only_probed_tells_nobody() {
+fn closing_probe_only_volume_sends_no_release() {
     let mut bench = Bench::held_by_another();
     bench.probe(1, 0);
     bench.tell(Event::CloseVolume { volume: V });
@@ -208,7 +208,7 @@ fn closing_a_volume_that_was_only_probed_tells_nobody() {
 }
 
 #[test]
-fn a_probe_after_a_long_pause_waits_for_nobody() {
+fn probe_after_long_pause_does_not_block() {
     let mut bench = Bench::held_by_another();
     bench.probe(1, 0);
     // Devices close connections over which nobody has asked for anything for a while.
@@ -218,7 +218,7 @@ fn a_probe_after_a_long_pause_waits_for_nobody() {
 }
 
 #[test]
-fn a_volume_whose_holder_died_before_it_made_copies_reads_as_zeroes() {
+fn volume_whose_holder_died_before_creating_replicas_reads_as_zeroes() {
     let mut bench = Bench::new();
     bench.taken_by_another();
     bench.nodes.values_mut().for_each(|node| node.dropped = true);

@@ -122,7 +122,7 @@ impl Bench {
 }
 
 #[test]
-fn no_copy_is_made_without_a_descriptor() {
+fn no_replica_is_created_without_descriptor() {
     let mut bench = Bench::new();
     bench.refuse_on(&[1, 2, 3], "Describe");
     bench.write(1, 0);
@@ -134,7 +134,7 @@ fn no_copy_is_made_without_a_descriptor() {
 }
 
 #[test]
-fn answers_count_only_from_members_that_have_the_configuration() {
+fn responses_count_only_from_members_that_have_the_configuration() {
     for (planted, is_early) in [(Planted::Nothing, false), (Planted::AnswerWithoutConfig, BUILT_IN)] {
         let mut bench = Bench::with_bug(planted);
         bench.refuse_on(&[2, 3], "Join");
@@ -167,7 +167,7 @@ fn write_after_a_change_of_the_record_waits_until_a_quorum_has_the_descriptor() 
 }
 
 #[test]
-fn a_write_to_what_has_grown_waits_until_a_quorum_has_the_new_size() {
+fn write_to_grown_range_waits_until_quorum_has_new_size() {
     for (planted, is_early) in [(Planted::Nothing, false), (Planted::WriteBeforeDescribe, BUILT_IN)] {
         let mut bench = Bench::with_bug(planted);
         // The capability is large enough already.
@@ -279,7 +279,7 @@ fn a_holder_reports_once_and_keeps_its_generation() {
 }
 
 #[test]
-fn other_members_after_a_recovery_take_another_attachment_and_no_error() {
+fn changed_members_after_recovery_cause_reattach_without_error() {
     for further_recoveries in 0..3 {
         let mut bench = Bench::new();
         bench.configs[0].in_sync.pop();

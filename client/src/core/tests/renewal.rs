@@ -33,7 +33,7 @@ impl Bench {
 }
 
 #[test]
-fn write_numbers_never_end_as_attachments_follow_each_other() {
+fn reattaching_prevents_write_number_exhaustion() {
     let mut bench = Bench::renewed_after(5);
     for op in 1..=60 {
         bench.write(op, op % 7 * 4096);
@@ -56,7 +56,7 @@ fn write_numbers_never_end_as_attachments_follow_each_other() {
 }
 
 #[test]
-fn what_is_under_way_meanwhile_is_done_once_under_the_next_attachment() {
+fn io_in_flight_during_renewal_executes_once_under_next_attachment() {
     let mut bench = Bench::renewed_after(3);
     (1..=3).for_each(|op| bench.write(op, op * 4096));
     bench.nodes.values_mut().for_each(|node| node.mute = true);
@@ -83,7 +83,7 @@ fn what_is_under_way_meanwhile_is_done_once_under_the_next_attachment() {
 }
 
 #[test]
-fn an_attachment_is_not_given_up_while_meta_is_away_or_a_copy_lags() {
+fn attachment_is_not_renewed_while_meta_is_down_or_a_replica_lags() {
     let mut bench = Bench::renewed_after(3);
     bench.write(1, 0);
     bench.meta_down = true;
@@ -106,7 +106,7 @@ fn an_attachment_is_not_given_up_while_meta_is_away_or_a_copy_lags() {
 }
 
 #[test]
-fn who_lost_the_volume_to_another_client_does_not_take_it_back_so() {
+fn renewal_does_not_take_volume_back_from_another_client() {
     let mut bench = Bench::renewed_after(3);
     (1..=3).for_each(|op| bench.write(op, 0));
     // Whose guest may have written, and have gone again.
@@ -120,7 +120,7 @@ fn who_lost_the_volume_to_another_client_does_not_take_it_back_so() {
 }
 
 #[test]
-fn what_an_attachment_has_asked_for_is_not_answered_to_the_next_one() {
+fn responses_to_old_attachment_are_not_delivered_to_next_one() {
     let ours = Bench::new().core.hello(device(1));
     let mut theirs = ours.clone();
     theirs.limits.requests_in_flight = 1;

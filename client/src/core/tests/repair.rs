@@ -25,7 +25,7 @@ fn told_at(bench: &Bench) -> Vec<u64> {
 }
 
 #[test]
-fn meta_is_told_every_ten_seconds_of_a_whole_volume_and_every_two_of_one_that_is_not() {
+fn holder_reports_healthy_volume_every_ten_seconds_and_degraded_every_two() {
     let mut bench = Bench::new();
     bench.pass(seconds(20));
     assert!(bench.reports.is_empty(), "nothing is held");
@@ -73,7 +73,7 @@ fn a_digest_stands_for_a_healthy_volume_only_while_meta_confirms_it() {
 }
 
 #[test]
-fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
+fn holder_fetches_newer_configuration_when_meta_announces_it() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.asked.clear();
@@ -112,7 +112,7 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
 }
 
 #[test]
-fn a_copy_moves_with_one_change_and_all_replicas_are_there_all_the_time() {
+fn replica_moves_in_one_change_without_losing_redundancy() {
     let mut bench = caring(|bench| {
         let empty = Node {
             cluster: CLUSTER,
@@ -145,7 +145,7 @@ fn a_copy_moves_with_one_change_and_all_replicas_are_there_all_the_time() {
 }
 
 #[test]
-fn a_volume_is_taken_care_of_until_it_has_been_whole_for_a_while() {
+fn repair_worker_stays_until_volume_has_been_healthy_for_a_while() {
     let mut bench = caring(|bench| {
         bench.configs[0].in_sync.pop();
         bench.configs[0].stale = vec![device(3)];
@@ -166,7 +166,7 @@ fn a_volume_is_taken_care_of_until_it_has_been_whole_for_a_while() {
 }
 
 #[test]
-fn a_repair_worker_gives_way_when_it_is_told_to_and_ends_quietly_when_it_is_fenced_or_refused() {
+fn repair_worker_yields_on_request_and_exits_quietly_when_fenced_or_refused() {
     let broken = |bench: &mut Bench| {
         bench.configs[0].in_sync.pop();
     };

@@ -34,7 +34,7 @@ impl Bench {
 }
 
 #[test]
-fn a_holder_that_hears_nothing_after_ready_asks_meta_and_tells_the_devices() {
+fn holder_without_response_after_ready_queries_meta_and_updates_devices() {
     for (seconds, told) in [(1, None), (11, Some(TableRevision(1)))] {
         let mut bench = Bench::new();
         bench.write(1, 0);

@@ -25,7 +25,7 @@ fn volume() -> admin::Volume {
 }
 
 #[test]
-fn a_description_is_taken_over_and_nonsense_is_refused() {
+fn volume_description_is_converted_and_invalid_one_is_rejected() {
     let described = description(&volume()).unwrap();
     assert_eq!(
         (described.id, described.size.0, described.layout.stripes()),
@@ -58,7 +58,7 @@ fn a_description_is_taken_over_and_nonsense_is_refused() {
 }
 
 #[test]
-fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
+fn attach_if_free_is_blocked_only_by_other_guests() {
     let [us, them] = [1, 2].map(|byte| ClientId([byte; 16]));
     let held = |client: ClientId, repair_worker| admin::Volume {
         attachment: Some(admin::Attachment {
@@ -78,7 +78,7 @@ fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
 }
 
 #[test]
-fn a_grant_is_taken_over_in_the_order_of_its_groups() {
+fn grant_is_converted_in_group_order() {
     let identity = Identity {
         process_name: String::new(),
         is_command: false,
@@ -160,7 +160,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
 }
 
 #[test]
-fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
+fn name_lookups_proceed_while_metadata_calls_are_blocked() {
     // It takes connections and never says a word.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let client = MetaClient::new(vec![silent.local_addr().unwrap().to_string()], HOST.clone())
@@ -193,7 +193,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
 }
 
 #[test]
-fn what_may_pass_is_unreachable_and_what_stays_is_refused() {
+fn transient_errors_map_to_unreachable_and_permanent_to_refused() {
     let error = |code| ClientError {
         code,
         message: "so".to_string(),

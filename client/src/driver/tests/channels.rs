@@ -42,7 +42,7 @@ fn pair() -> (Rig, TcpListener, impl Read + Write) {
 }
 
 #[test]
-fn a_channel_without_credit_waits_alone_and_ends_alone() {
+fn channel_without_credit_blocks_and_closes_independently() {
     let (world, _node, mut stream) = pair();
     say(&mut stream, 0, Message::Credit(Credit { bytes: 0 }));
     world.wait_for_event("connected 1");

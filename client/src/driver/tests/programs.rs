@@ -36,7 +36,7 @@ fn the_library_reads_what_it_wrote_and_closes() {
 }
 
 #[test]
-fn an_open_that_was_given_up_leaves_no_volume_open() {
+fn cancelled_open_leaves_no_volume_open() {
     let mut world = start();
     let client = library::Client::from(world.running.take().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().build();
@@ -66,7 +66,7 @@ async fn ask_and_go_on(question: &mut (impl Future + Unpin)) {
 }
 
 #[test]
-fn whoever_asks_a_thread_that_has_ended_is_told_so() {
+fn request_to_exited_thread_returns_error() {
     for panics in [false, true] {
         let mut world = start();
         let client = library::Client::from(world.running.take().unwrap());

@@ -43,7 +43,7 @@ fn is_ahead(operation: &Operation) -> bool {
 }
 
 #[test]
-fn a_scan_waits_only_for_confirmations_and_little_is_read_in_vain() {
+fn sequential_scan_waits_only_for_confirmations_and_wastes_few_reads() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     let next = scan(&mut bench, 64);
     let bytes = bench.layer.take_read_ahead_bytes();
@@ -60,7 +60,7 @@ fn a_scan_waits_only_for_confirmations_and_little_is_read_in_vain() {
 }
 
 #[test]
-fn nothing_is_read_ahead_of_random_reads_nor_beside_another_holder() {
+fn no_read_ahead_for_random_reads_or_beside_another_holder() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     for read in (0..20).rev() {
         bench.read(read * u64::from(READ), READ);
@@ -72,7 +72,7 @@ fn nothing_is_read_ahead_of_random_reads_nor_beside_another_holder() {
 }
 
 #[test]
-fn a_deep_queue_gets_no_windows_when_it_runs_empty_for_a_moment() {
+fn briefly_empty_deep_queue_triggers_no_read_ahead() {
     const LONG: u32 = 1 << 20;
     let mut bench = attached(VolumeLimits::DEFAULT);
     let at = |read: u64| read * u64::from(LONG);
@@ -100,7 +100,7 @@ fn a_deep_queue_gets_no_windows_when_it_runs_empty_for_a_moment() {
 }
 
 #[test]
-fn a_write_shows_whether_its_window_was_read_or_is_being_read() {
+fn write_is_visible_through_completed_or_pending_read_ahead() {
     for is_under_way in [false, true] {
         let mut bench = attached(VolumeLimits::DEFAULT);
         let next = scan(&mut bench, 2);
@@ -113,7 +113,7 @@ fn a_write_shows_whether_its_window_was_read_or_is_being_read() {
 }
 
 #[test]
-fn the_next_attachment_reads_anew() {
+fn new_attachment_discards_read_ahead_data() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     let next = scan(&mut bench, 8);
     begin_read(&mut bench, next);
@@ -129,7 +129,7 @@ fn the_next_attachment_reads_anew() {
 }
 
 #[test]
-fn a_read_whose_window_fails_is_done_by_itself() {
+fn read_is_issued_directly_when_its_read_ahead_fails() {
     for result in [Ok(Outcome::Skipped), Err(OpError::Damaged)] {
         let mut bench = attached(VolumeLimits::DEFAULT);
         let next = scan(&mut bench, 2);
@@ -167,7 +167,7 @@ fn a_small_read_elsewhere_leaves_a_scan_alone_and_a_pause_ends_it() {
 
 proptest! {
     #[test]
-    fn reads_get_the_bytes_of_the_operations_before_them(
+    fn read_ahead_returns_data_of_all_earlier_operations(
         ops in prop::collection::vec((0u8..12, 0usize..64 << 10, 1usize..10_000, 0usize..3), 1..80),
         order in prop::collection::vec(0usize..16, 1..8),
     ) {

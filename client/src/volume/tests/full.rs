@@ -44,7 +44,7 @@ fn retry(bench: &mut Bench, after: Duration, patience: Patience, room: Room) -> 
 }
 
 #[test]
-fn a_discard_passes_a_parked_write_of_which_only_the_rest_is_written_later() {
+fn discard_overtakes_parked_write_and_only_the_remainder_is_retried() {
     let mut bench = parked();
     bench.blocks.fail = None;
     bench.submit(
@@ -64,7 +64,7 @@ fn a_discard_passes_a_parked_write_of_which_only_the_rest_is_written_later() {
 }
 
 #[test]
-fn a_piece_that_was_still_reading_at_the_refusal_is_written_later_too() {
+fn piece_still_reading_when_write_is_refused_is_retried_too() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     bench.submit(
         1,

@@ -107,7 +107,7 @@ impl Export {
 }
 
 #[test]
-fn a_loud_volume_is_cut_and_limited_only_beside_another_quiet_one() {
+fn heavy_volume_is_split_and_limited_only_beside_a_light_one() {
     let mut lone = joined(&SharedWindow::default(), Share::default());
     lone.layer.record_round_trip(QUEUED);
     submit_reads(&mut lone, 0..8);
@@ -127,7 +127,7 @@ fn a_loud_volume_is_cut_and_limited_only_beside_another_quiet_one() {
 }
 
 #[test]
-fn the_share_grows_until_quiet_requests_are_delayed_and_then_falls_to_its_minimum() {
+fn share_grows_until_light_requests_are_delayed_then_falls_to_minimum() {
     let mut export = Export::new(&[0]);
     export.run(40, Some(TIMELY), TIMELY);
     assert_eq!(bytes_in_flight(&export.loud[0]), 8 * MIB);
@@ -145,7 +145,7 @@ fn a_volume_that_waits_for_its_devices_keeps_its_depth() {
 }
 
 #[test]
-fn loud_volumes_divide_the_window_by_weight_even_if_one_came_first() {
+fn heavy_volumes_divide_window_by_weight_regardless_of_arrival() {
     let mut export = Export::new(&[100]);
     export.run(40, Some(TIMELY), TIMELY);
     export.add_loud(300);
@@ -187,7 +187,7 @@ fn stalled_requests_do_not_block_later_operations() {
 }
 
 #[test]
-fn a_floor_passes_the_window_uncut() {
+fn io_within_floor_passes_window_unsplit() {
     // The credit of 20 ms is worth 100 small requests, and a MiB counts as 29.
     let mut bench = beside_quiet(Share {
         floor_iops: 5000,
@@ -222,7 +222,7 @@ fn a_reopened_volume_has_its_whole_share() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn cut_and_delayed_operations_keep_their_order_and_their_bytes(
+    fn split_and_delayed_operations_keep_order_and_contents(
         ops in prop::collection::vec((0usize..64, 1usize..64, any::<u8>()), 1..24),
         order in prop::collection::vec(0usize..16, 1..8),
     ) {

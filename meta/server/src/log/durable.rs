@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_has_the_files_that_are_synced() {
+    fn database_contains_the_files_that_are_synced() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path().join("log")).open().unwrap();
         let mut durable = SledSyncer::new(&dir.path().join("log")).unwrap();

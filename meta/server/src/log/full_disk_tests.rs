@@ -167,7 +167,7 @@ fn run_out_at_each_write(shortage: Shortage) {
 }
 
 #[test]
-fn no_entry_is_lost_when_the_disk_is_full_from_any_write_on() {
+fn no_entry_is_lost_when_disk_fills_at_any_write() {
     run_out_at_each_write(Shortage::Lasting);
 }
 

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_another_name_keeps_its_content() {
+    fn hard_linked_file_keeps_its_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = large_file(dir.path());
         let link = dir.path().join("link");

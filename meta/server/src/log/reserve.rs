@@ -158,7 +158,7 @@ mod tests {
     use crate::log::sled::SledLogStore;
 
     #[test]
-    fn the_reserve_is_released_only_on_demand_and_comes_back() {
+    fn reserve_is_released_only_on_demand_and_is_restored() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         let _store = SledLogStore::open(dir).unwrap();

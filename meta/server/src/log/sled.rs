@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_flushed_is_there_again() {
+    fn flushed_entries_survive_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 5))).unwrap();
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaders_snapshot_takes_the_place_of_the_log() {
+    fn leader_snapshot_replaces_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 5))).unwrap();
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn an_own_snapshot_that_ends_late_does_not_replace_the_leaders() {
+    fn late_local_snapshot_does_not_replace_leader_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let leader = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
@@ -627,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn the_power_fails_between_snapshot_and_log() {
+    fn log_survives_power_cut_between_snapshot_and_log_update() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 5))).unwrap();
@@ -668,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found_and_named() {
+    fn log_damage_is_detected_and_reported() {
         let flip = |key: &[u8], store: &SledLogStore| {
             let mut value = store.database.tree().get(key).unwrap().unwrap().to_vec();
             value[3] ^= 1;
@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_of_sleds_own_file_is_an_error_or_harmless_but_never_another_log() {
+    fn damaged_sled_file_fails_or_is_harmless_but_never_yields_different_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 9))).unwrap();
@@ -744,7 +744,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_is_not_forgotten_when_the_log_goes_back() {
+    fn vote_is_durable_before_log_flush_and_vote_file_tampering_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=3, 1), Some(&hard_state(1, 2))).unwrap();
@@ -801,7 +801,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_used_by_one_process() {
+    fn directory_is_locked_by_one_process() {
         let dir = tempfile::tempdir().unwrap();
         let _store = fresh(dir.path());
         let error = SledLogStore::open(dir.path()).unwrap_err().to_string();

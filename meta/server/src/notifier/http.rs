@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_has_no_login_path_or_query_and_an_error_repeats_nothing() {
+    fn url_origin_omits_credentials_path_and_query_and_error_leaks_nothing() {
         let origin = origin_of("https://anna:secret@example.org:8443/secret?secret#secret");
         assert_eq!(origin.unwrap(), "https://example.org:8443");
         for url in ["file:///secret", "example.org/secret", "https://"] {

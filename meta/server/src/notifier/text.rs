@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_subject_of_a_mail_shows_the_most_urgent_start() {
+    fn mail_subject_shows_most_urgent_new_problem() {
         let all = [
             notification(NotificationKind::Ended, Severity::Critical, "a"),
             notification(NotificationKind::Started, Severity::Warning, "b"),

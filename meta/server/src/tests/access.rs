@@ -131,7 +131,7 @@ async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
 }
 
 #[test]
-fn each_call_has_a_line_in_the_table() {
+fn each_call_has_a_row_in_role_table() {
     let mut calls: Vec<String> = methods().into_iter().map(|method| method.name).collect();
     let mut lines: Vec<String> = Rpc::ALL.iter().map(|rpc| format!("{rpc:?}")).collect();
     calls.sort();
@@ -140,7 +140,7 @@ fn each_call_has_a_line_in_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_role_may_call_what_the_guide_says() {
+async fn role_permissions_match_the_guide() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     let methods = methods();
@@ -225,7 +225,7 @@ async fn a_tenant_neither_sees_nor_creates_the_volumes_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn get_groups_gives_capabilities_only_to_hypervisors_and_leaves_a_trail() {
+async fn get_groups_gives_capabilities_only_to_hypervisors_and_is_audited() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     furnish(&admin).await;
@@ -267,7 +267,7 @@ async fn get_groups_gives_capabilities_only_to_hypervisors_and_leaves_a_trail() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attending_processes_hear_of_revocations_from_a_new_leader_too() {
+async fn polling_processes_get_revocations_from_a_new_leader() {
     let mut cluster = Cluster::start(3).await;
     let admin = cluster.client();
     let clients = [
@@ -296,7 +296,7 @@ async fn attending_processes_hear_of_revocations_from_a_new_leader_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_unauthenticated_peer_who_does_not_check_the_server_is_refused_in_message() {
+async fn unauthenticated_peer_that_skips_server_verification_gets_error_message() {
     use cairn_trust::rustls::SignatureScheme;
     use cairn_trust::rustls::client::ResolvesClientCert;
     use cairn_trust::rustls::sign::CertifiedKey;
@@ -352,7 +352,7 @@ async fn a_unauthenticated_peer_who_does_not_check_the_server_is_refused_in_mess
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_callers_than_one_address_has_places_are_all_answered() {
+async fn callers_beyond_per_address_connection_limit_all_get_responses() {
     let cluster = Cluster::start(1).await;
     let clients: Vec<_> = (0..16 + cairn_trust::limits::UNAUTHENTICATED_PER_ADDRESS_MAX)
         .map(|_| cluster.client())
@@ -505,7 +505,7 @@ async fn other_tenants_only_read_and_clone_a_public_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
+async fn only_holder_gets_a_task_and_only_its_response_counts() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     furnish(&admin).await;
@@ -559,7 +559,7 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_volumes_follow_the_prefix_the_tenant_and_the_trash() {
+async fn volume_pagination_respects_prefix_tenant_and_trash_filters() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     furnish(&admin).await;

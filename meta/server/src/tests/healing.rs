@@ -14,7 +14,7 @@ async fn health(client: &MetaClient) -> VolumeHealth {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_that_reports_hears_what_has_changed() {
+async fn holder_report_returns_configuration_changes() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     for number in 1..=3 {
@@ -106,7 +106,7 @@ fn heartbeats(client: &MetaClient, nodes: Vec<(u8, u64)>) -> tokio::task::JoinSe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
+async fn lost_device_is_replaced_and_each_step_is_reported() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client
@@ -260,7 +260,7 @@ async fn problems(client: &MetaClient) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_device_in_the_place_of_another_is_told_at_once_and_the_damage_of_the_former_no_more() {
+async fn empty_replacement_device_is_reported_immediately_and_old_damage_is_cleared() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     let mut node_id = 0;
@@ -304,7 +304,7 @@ async fn an_empty_device_in_the_place_of_another_is_told_at_once_and_the_damage_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_run_sent_before_its_goodbye_does_not_revive_it() {
+async fn heartbeat_sent_before_shutdown_does_not_revive_node() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     let node_id = client.register_node(registration(1)).await.unwrap().node_id;
@@ -332,7 +332,7 @@ async fn what_a_run_sent_before_its_goodbye_does_not_revive_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unchecked_copies_are_not_called_equal_and_count_only_where_they_can_be_filled() {
+async fn uncompared_replicas_are_not_reported_equal_and_count_only_if_they_can_be_filled() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     for number in 1..=3 {

@@ -108,7 +108,7 @@ impl Bench {
 }
 
 #[test]
-fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
+fn owner_waits_for_reader_claim_only_if_meta_responded_recently() {
     for is_meta_up in [false, true] {
         let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
         bench
@@ -127,7 +127,7 @@ fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
 }
 
 #[test]
-fn a_host_that_alternates_between_its_paths_is_paced() {
+fn host_alternating_between_paths_is_rate_limited() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Initiator); 2]);
     assert!(bench.submit(0, RequiredAccess::Write, 1).claim.take().is_some());
     bench.tell(GuestEvent::Ruling(Ok(Ruling {
@@ -202,7 +202,7 @@ fn a_guest_that_arrives_after_an_eviction_waits_for_a_new_attachment() {
 }
 
 #[test]
-fn only_the_goodbye_is_asked_again_for_a_guest_that_has_left() {
+fn only_disconnect_is_retried_for_a_departed_guest() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Local)]);
     bench.submit(0, RequiredAccess::Write, 1);
     bench.tell(GuestEvent::Left {
@@ -275,7 +275,7 @@ fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() 
 }
 
 #[test]
-fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
+fn stale_ruling_neither_closes_connection_nor_evicts_owner() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Remote), (2, ClaimMode::Local)]);
     bench.submit(0, RequiredAccess::Write, 1).rule();
     let present = std::mem::take(&mut bench.meta);
@@ -298,7 +298,7 @@ fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
 }
 
 #[test]
-fn a_carried_session_that_no_name_protects_claims_only_in_its_turn() {
+fn transferred_unprotected_session_can_claim_only_in_its_own_turn() {
     for (shared, name, mode) in [
         (false, 1, ClaimMode::Remote),
         (false, 0, ClaimMode::Direct),

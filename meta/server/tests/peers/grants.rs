@@ -90,7 +90,7 @@ fn sample(key: &VolumeKey) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn after_a_lost_answer_the_holder_gets_the_same_key_even_across_a_rekey() {
+async fn holder_gets_same_key_after_lost_response_even_across_rekey() {
     let cluster = Cluster::start().await;
     let (host, draft) = cluster.host(1).await;
     for rekey in [false, false, true] {
@@ -104,7 +104,7 @@ async fn after_a_lost_answer_the_holder_gets_the_same_key_even_across_a_rekey() 
 }
 
 #[tokio::test]
-async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
+async fn holder_superseded_before_its_key_is_stored_gets_no_key() {
     let cluster = Cluster::start().await;
     let (slow, slow_draft) = cluster.host(1).await;
     let (fast, fast_draft) = cluster.host(0).await;
@@ -129,7 +129,7 @@ async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
 }
 
 #[tokio::test]
-async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_closed() {
+async fn queued_call_takes_no_grant_once_superseded_or_volume_is_closed() {
     let cluster = Cluster::start().await;
     let mut host = MetaCaller::new(&cluster.hosts[0], ClientId([1; 16]), Keks::default());
     let described = host.open(ID).await;

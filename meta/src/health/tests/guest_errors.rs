@@ -195,7 +195,7 @@ fn an_error_ends_when_the_guest_restarts_and_not_when_it_reconnects_or_stops() {
 }
 
 #[test]
-fn a_guest_that_seemed_dead_counts_and_an_evicted_one_does_not() {
+fn error_counts_for_guest_presumed_dead_but_not_for_evicted_guest() {
     let (mut rig, export) = with_guest();
     claim(&mut rig, 2, ClaimKind::Take, true);
     send(&mut rig, &export, error(1, GuestErrorCause::Fenced));
@@ -216,7 +216,7 @@ fn a_guest_that_seemed_dead_counts_and_an_evicted_one_does_not() {
 }
 
 #[test]
-fn volumes_beyond_those_that_the_status_names_are_listed() {
+fn volumes_omitted_from_status_are_still_listed() {
     let (mut rig, export) = with_guest();
     let mut errors = Vec::new();
     for number in 1..=130 {

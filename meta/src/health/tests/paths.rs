@@ -231,7 +231,7 @@ fn a_repair_that_a_path_has_stalled_resumes_when_the_path_works() {
 }
 
 #[test]
-fn only_a_node_or_server_itself_reports_for_it() {
+fn node_or_server_path_report_is_accepted_only_from_itself() {
     let (mut rig, hypervisor) = with_ejected_replica();
     for (node_id, member_id) in [(1, 0), (0, 2)] {
         let request = ReportPathsRequest {

@@ -79,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_sequence_of_jobs_takes_the_slots_of_others(
+        fn no_job_sequence_starves_other_slot_shares(
             tenants in 1..=TENANTS.len(),
             steps in proptest::collection::vec((0..TENANTS.len(), 0..3usize, 0..40usize), 0..200),
         ) {

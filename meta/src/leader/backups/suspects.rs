@@ -89,7 +89,7 @@ mod tests {
     use crate::state::tests::Fixture;
 
     #[test]
-    fn an_unreadable_series_is_verified_once_unless_the_list_was_of_the_past() {
+    fn unreadable_series_is_verified_once_unless_listing_is_stale() {
         let mut fixture = Fixture::new(3);
         fixture.apply(queue(1, order(JobKind::Sweep, ""))).unwrap();
         fixture.apply(done(1)).unwrap();

@@ -277,7 +277,7 @@ fn a_full_queue_of_schedules_has_room_for_another_tenant() {
 
 /// velero#3653.
 #[test]
-fn a_job_leaves_a_silent_mover_and_stays_with_its_mover_under_a_new_leader() {
+fn job_moves_off_unresponsive_mover_and_keeps_its_mover_across_leader_change() {
     let mut leader = Leader::with_volumes(1);
     let job = leader.fixture.back_up(&[V]);
     assert_eq!(leader.poll_jobs(1, &[]), [job]);
@@ -305,7 +305,7 @@ fn an_idle_volume_costs_only_the_sweep_and_is_not_late_when_its_guest_starts() {
 }
 
 #[test]
-fn a_guest_that_only_reads_pushes_no_backup_out() {
+fn read_only_guest_does_not_rotate_out_backups() {
     let mut leader = Leader::with_backup();
     leader.apply(attach("v0", 1, false)).unwrap();
     for (name, writes, jobs) in [("read", 0, 0), ("written", 1, 1)] {
@@ -366,7 +366,7 @@ fn a_schedule_replaces_a_deleted_damaged_or_incomplete_backup_of_an_idle_volume(
 }
 
 #[test]
-fn a_failed_backup_is_tried_again_and_without_a_mover_no_snapshot_piles_up() {
+fn failed_backup_is_retried_and_snapshots_do_not_accumulate_without_mover() {
     let mut leader = Leader::with_backup();
     leader.write();
     assert_eq!(leader.pass(HOUR), [2]);
@@ -385,7 +385,7 @@ fn a_failed_backup_is_tried_again_and_without_a_mover_no_snapshot_piles_up() {
 }
 
 #[test]
-fn a_schedule_makes_up_for_a_failed_command_on_an_idle_volume() {
+fn schedule_retries_after_failed_command_on_idle_volume() {
     let mut leader = Leader::with_backup();
     let job = leader.fixture.back_up(&[V]);
     leader.apply(failed(job, Code::StoreUnreachable)).unwrap();
@@ -415,7 +415,7 @@ fn only_a_job_with_an_unconfirmed_snapshot_loses_its_place_in_the_queue() {
 }
 
 #[test]
-fn a_forgotten_store_leaves_nothing_to_the_next_one_of_its_name() {
+fn removed_store_leaves_no_state_to_new_store_of_same_name() {
     let mut leader = Leader::with_backup();
     leader.apply(ForgetStore { name: "s3".into() }).unwrap();
     assert_eq!(leader.pass(1), [2]);
@@ -460,7 +460,7 @@ fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
 }
 
 #[test]
-fn a_question_leaves_a_silent_mover_and_its_answer_serves_once() {
+fn query_moves_off_unresponsive_mover_and_its_response_is_used_once() {
     let mut queries = Queries::default();
     let stores = ["s3".to_string()].into();
     let question = CatalogQuery {

@@ -167,7 +167,7 @@ fn a_new_leader_gives_no_policy_until_it_has_seen_all_volumes() {
 }
 
 #[test]
-fn a_compaction_outlasts_its_leader_and_ends_with_its_last_device() {
+fn compaction_survives_leader_change_and_ends_with_its_last_device() {
     let mut rig = compacting();
     let id = policy(&mut rig, 1).compactions[&V.0];
     rig.elect(OWN_ID);

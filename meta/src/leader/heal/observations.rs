@@ -695,7 +695,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_served_without_a_pause_from_when_it_came_back() {
+    fn device_uptime_counts_from_its_last_return() {
         let mut view = Observations::default();
         let device = DeviceId::default();
         view.reset(at(1000));

@@ -263,7 +263,7 @@ impl Story {
 }
 
 #[test]
-fn a_device_that_is_lost_is_replaced_after_the_set_time_and_not_before() {
+fn lost_device_is_replaced_only_after_timeout() {
     let mut story = Story::new();
     story.attach(1, false);
     story.dies(3);
@@ -280,7 +280,7 @@ fn a_device_that_is_lost_is_replaced_after_the_set_time_and_not_before() {
 }
 
 #[test]
-fn a_device_that_comes_back_in_time_is_not_replaced() {
+fn device_that_returns_in_time_is_not_replaced() {
     let mut story = Story::new();
     story.attach(1, false);
     story.dies(3);
@@ -330,7 +330,7 @@ fn a_device_that_has_failed_is_not_waited_for() {
 }
 
 #[test]
-fn without_a_device_that_stands_apart_there_is_rather_a_copy_less() {
+fn group_stays_degraded_without_separate_failure_domain() {
     let mut story = Story::new();
     // Devices 4 and 5 are gone for good; device 6 stands beside device 1.
     story.dies(4);
@@ -348,7 +348,7 @@ fn without_a_device_that_stands_apart_there_is_rather_a_copy_less() {
 }
 
 #[test]
-fn groups_with_the_fewest_replicas_come_first_and_no_more_than_the_limits_at_once() {
+fn groups_with_fewest_replicas_rebuild_first_within_concurrency_limits() {
     let mut story = Story::new();
     for number in 0..12 {
         story.fixture.apply(create(&format!("w{number}"), GIB)).unwrap();
@@ -385,7 +385,7 @@ fn groups_with_the_fewest_replicas_come_first_and_no_more_than_the_limits_at_onc
 /// Of twelve groups all members in sync are lost, before spares were named for them or after. One group can be helped,
 /// and is named last.
 #[test]
-fn groups_that_nobody_can_help_do_not_keep_the_others_from_their_spares() {
+fn unrecoverable_groups_do_not_block_spares_for_others() {
     for seconds_between in [50, 70] {
         let mut story = Story::new();
         let create_apart = |name: &str, apart: [u8; 2]| CreateVolume {
@@ -419,7 +419,7 @@ fn groups_that_nobody_can_help_do_not_keep_the_others_from_their_spares() {
 
 /// What is on its way to a device is not taken there yet, and would seem to be free each time that it is looked.
 #[test]
-fn room_is_given_to_one_copy_only() {
+fn free_space_is_reserved_for_only_one_rebuild() {
     let mut story = Story::new();
     for number in 0..3 {
         let volume = CreateVolume {
@@ -453,7 +453,7 @@ fn room_is_given_to_one_copy_only() {
 }
 
 #[test]
-fn a_volume_that_nobody_holds_gets_a_repair_worker_when_something_can_be_done() {
+fn detached_volume_gets_repair_worker_when_repair_is_possible() {
     let mut story = Story::new();
     story.dies(3);
     story.pass(50);
@@ -475,7 +475,7 @@ fn a_volume_that_nobody_holds_gets_a_repair_worker_when_something_can_be_done() 
 }
 
 #[test]
-fn a_repair_worker_whose_node_dies_is_followed_by_another() {
+fn repair_worker_is_replaced_when_its_node_dies() {
     let mut story = Story::new();
     story.dies(3);
     story.pass(65);
@@ -523,7 +523,7 @@ fn a_newly_elected_leader_refuses_a_repair_worker_without_a_task() {
 }
 
 #[test]
-fn a_living_guest_is_left_alone_however_it_is_seen_to_live() {
+fn live_guest_is_not_fenced_for_any_kind_of_liveness_evidence() {
     let mut story = Story::new();
     let generation = story.attach(1, false);
     story.dies(3);
@@ -555,7 +555,7 @@ fn a_living_guest_is_left_alone_however_it_is_seen_to_live() {
 /// It writes on with nodes 1 and 2, and nobody hears of that. A repair worker would seal device 3, and get no further;
 /// when the network is back, device 3 would refuse the guest, and that ends all its I/O.
 #[test]
-fn a_guest_that_is_at_work_out_of_hearing_is_left_alone() {
+fn active_guest_partitioned_from_meta_is_not_fenced() {
     let mut story = Story::new();
     let generation = story.attach(1, false);
     story.pass_with(None, 20);
@@ -580,7 +580,7 @@ fn a_guest_that_is_at_work_out_of_hearing_is_left_alone() {
 
 /// One group has lost a quorum for good, and the client of its volume is dead, too.
 #[test]
-fn a_group_that_is_beyond_help_does_not_keep_the_others_from_it() {
+fn unrecoverable_group_does_not_block_repair_of_others() {
     let mut story = Story::new();
     story.settings.rebuild_after = Duration::from_secs(300);
     story.fixture.apply(create("w", 48 * GIB)).unwrap();
@@ -609,7 +609,7 @@ fn a_group_that_is_beyond_help_does_not_keep_the_others_from_it() {
 }
 
 #[test]
-fn after_a_failure_of_the_whole_network_a_guest_has_time_to_be_heard_again() {
+fn guest_gets_grace_period_after_total_network_outage() {
     let mut story = Story::new();
     let generation = story.attach(1, false);
     story.pass_with(None, 20);
@@ -624,7 +624,7 @@ fn after_a_failure_of_the_whole_network_a_guest_has_time_to_be_heard_again() {
 }
 
 #[test]
-fn a_guest_that_comes_back_ends_the_task() {
+fn returning_guest_ends_repair_task() {
     let mut story = Story::new();
     story.dies(3);
     story.pass(65);
@@ -637,7 +637,7 @@ fn a_guest_that_comes_back_ends_the_task() {
 }
 
 #[test]
-fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair_worker() {
+fn guest_attaching_between_two_ticks_leaves_volume_to_repair_worker() {
     let mut story = Story::new();
     story.dies(3);
     story.pass(65);
@@ -676,7 +676,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
 }
 
 #[test]
-fn a_repair_worker_that_gets_nowhere_makes_room_for_others_and_is_tried_again_later() {
+fn stalled_repair_worker_yields_to_others_and_is_retried() {
     let mut story = Story::new();
     story.view.record_damaged(NodeId(2), [VolumeId(1)], &story.fixture.0);
     story.pass(1);
@@ -698,7 +698,7 @@ fn a_repair_worker_that_gets_nowhere_makes_room_for_others_and_is_tried_again_la
 }
 
 #[test]
-fn no_node_gets_more_volumes_than_it_can_take_care_of() {
+fn repair_tasks_per_node_are_bounded() {
     let mut story = Story::new();
     let volumes: Vec<VolumeId> = (0..30)
         .map(|number| match story.fixture.apply(create(&format!("w{number}"), GIB)) {

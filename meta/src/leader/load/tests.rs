@@ -103,7 +103,7 @@ fn after(change: impl FnOnce(&mut VolumeSample, &mut DeviceSample)) -> Vec<Cause
 }
 
 #[test]
-fn two_slow_disks_of_three_are_a_problem_after_five_minutes_and_until_they_are_well() {
+fn two_slow_disks_of_three_raise_problem_from_five_minutes_until_recovery() {
     let mut story = Story::new();
     story.run(60);
     (story.devices[0].write, story.devices[2].write) = (io(5000), io(5000));
@@ -136,7 +136,7 @@ fn a_new_leader_compares_disks_with_each_other() {
 }
 
 #[test]
-fn short_spells_never_add_up_to_a_problem() {
+fn short_slow_periods_never_add_up_to_a_problem() {
     let mut story = Story::new();
     for mean_us in [1000, 50_000].repeat(100) {
         story.devices[0].write = io(mean_us);
@@ -295,7 +295,7 @@ fn a_steady_load_is_a_flat_line_of_one_hour() {
 }
 
 #[test]
-fn memory_is_bounded_and_the_slowest_volume_gets_in() {
+fn load_tracking_is_bounded_and_includes_slowest_volume() {
     let Story {
         mut load,
         mut now,

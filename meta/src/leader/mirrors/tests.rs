@@ -72,7 +72,7 @@ impl Rig {
 }
 
 #[test]
-fn a_round_passes_to_another_mover_after_a_failure_and_after_silence() {
+fn round_moves_to_another_mover_after_failure_or_timeout() {
     let mut rig = empty();
     rig.apply(create_follower(NAME));
     let first = rig.rounds_of(1).remove(0);

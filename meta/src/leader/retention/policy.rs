@@ -175,7 +175,7 @@ mod tests {
     use crate::state::tests::{Fixture, GIB, create};
 
     #[test]
-    fn a_tenant_is_full_at_once_and_has_room_only_when_all_have_reported() {
+    fn tenant_is_full_immediately_but_has_room_only_after_all_report() {
         let mut fixture = Fixture::new(3);
         let mut meter = TenantMeter::default();
         let mut policies = Policies::default();

@@ -189,7 +189,7 @@ impl Leader {
 }
 
 #[test]
-fn a_schedule_skips_idle_hours_makes_up_once_and_keeps_its_number() {
+fn schedule_skips_idle_hours_catches_up_once_and_keeps_its_count() {
     let mut leader = Leader::keeping(2);
     assert_eq!(leader.pass(0), "mine 0000Z");
     assert_eq!(leader.work(MINUTE), "mine 0000Z");
@@ -221,7 +221,7 @@ fn a_refused_snapshot_is_reported_once_and_tried_again() {
 }
 
 #[test]
-fn a_guest_that_only_reads_pushes_no_snapshot_out() {
+fn read_only_guest_does_not_rotate_out_snapshots() {
     let mut leader = Leader::keeping(2);
     leader.pass(0);
     assert_eq!(leader.work(HOUR), "mine 0000Z 0100Z");
@@ -234,7 +234,7 @@ fn a_guest_that_only_reads_pushes_no_snapshot_out() {
 const ALL: &str = "mine 0100Z 0200Z 0300Z";
 
 #[test]
-fn nothing_goes_early_without_the_setting_or_on_the_word_of_one_node() {
+fn early_purge_needs_the_setting_and_more_than_one_nodes_report() {
     let mut leader = Leader::with_things_to_purge(false);
     leader.set_free(0);
     assert_eq!(leader.make_room(), (ALL.into(), vec![2, 3, 4]));
@@ -245,7 +245,7 @@ fn nothing_goes_early_without_the_setting_or_on_the_word_of_one_node() {
 }
 
 #[test]
-fn short_space_takes_just_enough_of_what_frees_space() {
+fn low_space_purges_only_as_much_as_needed() {
     let mut leader = Leader::with_things_to_purge(true);
     for (free, snapshots, trash) in [
         (100, ALL, vec![2, 3, 4]),
@@ -260,7 +260,7 @@ fn short_space_takes_just_enough_of_what_frees_space() {
 }
 
 #[test]
-fn the_volume_that_grows_gives_first() {
+fn growing_volume_is_purged_first() {
     let mut leader = Leader::with_things_to_purge(true);
     leader.report(V, 0..5, 25);
     leader.set_free(0);
@@ -268,7 +268,7 @@ fn the_volume_that_grows_gives_first() {
 }
 
 #[test]
-fn a_lock_outlasts_the_schedule_short_space_and_the_trash_and_then_ends() {
+fn lock_overrides_schedule_low_space_and_trash_until_it_expires() {
     let mut leader = Leader::with_things_to_purge(true);
     let locking = |hours| {
         let schedule = Schedule {
@@ -366,7 +366,7 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
 }
 
 #[test]
-fn the_new_volume_of_an_abandoned_import_goes() {
+fn new_volume_of_abandoned_import_is_deleted() {
     let mut leader = Leader::keeping(1);
     leader.fixture.apply(create("n", GIB)).unwrap();
     leader.fixture.apply(attach("n", 1, false)).unwrap();
@@ -391,7 +391,7 @@ fn the_trash_and_undone_states_stay_for_a_day() {
 }
 
 #[test]
-fn volumes_take_their_turns_all_over_the_interval() {
+fn scheduled_volumes_are_spread_over_the_interval() {
     for minute in 0..60 {
         let slot = |id, minute| Timing::Spread { every_ms: HOUR }.period(VolumeId(id), minute * MINUTE);
         let due = (1..=600)
@@ -402,7 +402,7 @@ fn volumes_take_their_turns_all_over_the_interval() {
 }
 
 #[test]
-fn a_retained_volume_outlasts_the_trash_and_gets_its_day_when_only_scheduled_snapshots_are_left() {
+fn retained_volume_gets_a_trash_day_once_only_scheduled_snapshots_remain() {
     let mut leader = Leader::keeping(2);
     leader.work(HOUR);
     let snapshots = &mut leader.fixture.0.volumes.get_mut(&V).unwrap().history.snapshots;

@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn one_copy_in_sync_counts_and_silence_is_not_zero() {
+    fn usage_counts_one_in_sync_replica_and_missing_report_is_not_zero() {
         let mut fixture = Fixture::new(3);
         let mut usage = Usage::default();
         let volume = VolumeId(1);

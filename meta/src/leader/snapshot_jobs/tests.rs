@@ -278,7 +278,7 @@ fn a_snapshot_covers_more_volumes_of_dead_holders_than_a_node_has_repair_workers
 }
 
 #[test]
-fn a_snapshot_of_several_volumes_starts_over_when_one_at_rest_is_rolled_back() {
+fn group_snapshot_restarts_when_detached_volume_is_rolled_back() {
     let mut story = Story::new(&[]);
     story.fixture.release(V, true);
     let earlier = story.fixture.take(V, "earlier");
@@ -300,7 +300,7 @@ fn a_snapshot_of_several_volumes_starts_over_when_one_at_rest_is_rolled_back() {
 }
 
 #[test]
-fn nobody_goes_on_before_all_have_closed_and_a_late_release_starts_over() {
+fn group_snapshot_resumes_only_after_all_closed_and_late_release_restarts_it() {
     let only_one_has_closed = |planted| {
         let mut story = Story::new(&[V, W]);
         story.view.planted = planted;
@@ -333,7 +333,7 @@ fn nobody_goes_on_before_all_have_closed_and_a_late_release_starts_over() {
 }
 
 #[test]
-fn a_wish_ends_with_slow_holders_a_waiting_group_or_a_caller_that_is_gone() {
+fn snapshot_request_fails_on_slow_holders_blocked_group_or_departed_caller() {
     let mut story = Story::new(&[V, W]);
     for _ in HOLD_BACK_MS {
         assert!(story.wish.is_some());
@@ -403,7 +403,7 @@ fn a_forced_rollback_renews_the_task_of_a_repair_worker_that_the_guest_has_just_
 }
 
 #[test]
-fn telling_and_flattening_wait_for_an_absent_member_unless_somebody_reads() {
+fn table_update_and_flatten_wait_for_absent_member_unless_there_is_a_reader() {
     let mut story = Story::new(&[]);
     story.fixture.release(V, true);
     story.alive = 2;

@@ -189,7 +189,7 @@ fn an_idle_host_keeps_the_volume_in_use_unless_it_is_forced_out() {
 }
 
 #[test]
-fn a_volume_moves_only_after_its_stay_and_if_no_host_is_cut_off() {
+fn volume_moves_only_after_minimum_stay_and_if_no_host_is_cut_off() {
     let (mut rig, a, b) = served();
     rig.pass_connected(1, &[a], &[a, b]);
     assert!(matches!(rig.claim_as(2, b, Path), Busy(_)));

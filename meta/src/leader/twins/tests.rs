@@ -134,7 +134,7 @@ fn restart_is_checked_against_last_heartbeat_and_loss_resets_known_commit() {
 }
 
 #[test]
-fn a_reboot_or_a_move_is_admitted_once_the_old_process_is_quiet() {
+fn reboot_or_move_is_admitted_once_old_process_stops_reporting() {
     let rebooted = Process {
         instance_id: 2,
         ..RESTARTED
@@ -181,7 +181,7 @@ fn a_twin_is_rejected_and_reported_only_when_a_new_leader_would_reject_it_too() 
 }
 
 #[test]
-fn a_process_that_overlapped_only_briefly_outwaits_a_restart() {
+fn briefly_overlapping_process_waits_out_a_restart() {
     let mut rig = cluster();
     CLONE.fails_for(&mut rig, 2);
     rig.stop_node(1);
@@ -258,7 +258,7 @@ fn mover_claim(rig: &mut Rig, caller: &Caller, instance_id: u64) -> Result<(), C
 }
 
 #[test]
-fn the_twin_of_a_mover_succeeds_it_only_after_more_than_a_restart() {
+fn mover_twin_takes_over_only_after_more_than_restart_time() {
     let mut rig = cluster();
     let caller = rig.add_principal("mover", 100, Role::Mover);
     let mut last = Ok(());

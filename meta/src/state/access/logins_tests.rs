@@ -55,7 +55,7 @@ fn is_signed_in(state: &State, key: u8) -> bool {
 }
 
 #[test]
-fn a_session_has_the_roles_of_its_person_until_it_expires() {
+fn session_has_roles_of_its_user_until_it_expires() {
     let state = &mut team();
     assert_eq!(apply(state, ANNA, open(PASSWORD, 20)), Err(Code::Denied));
     assert_eq!(apply(state, CONSOLE, open(WRONG, 20)), Err(Code::PrincipalNotFound));
@@ -69,7 +69,7 @@ fn a_session_has_the_roles_of_its_person_until_it_expires() {
 }
 
 #[test]
-fn a_session_ends_with_its_password_its_person_and_its_console() {
+fn session_ends_with_its_password_user_or_console() {
     let close = CloseSession {
         key: Fingerprint([20; 32]),
     };
@@ -96,7 +96,7 @@ fn a_session_ends_with_its_password_its_person_and_its_console() {
 }
 
 #[test]
-fn only_an_operator_sets_a_password_and_only_for_a_person() {
+fn only_operator_sets_password_and_only_for_human_user() {
     let state = &mut team();
     assert_eq!(apply(state, ANNA, set_password("anna", Some(9))), Err(Code::Denied));
     assert_eq!(apply(state, CONSOLE, set_password("anna", Some(9))), Err(Code::Denied));
@@ -140,7 +140,7 @@ fn a_code_works_once_and_its_session_ends_with_the_key() {
 }
 
 #[test]
-fn guesses_are_throttled_without_locking_the_person_out() {
+fn password_guesses_are_throttled_without_user_lockout() {
     let state = &mut team();
     apply(state, CONSOLE, open(PASSWORD, 20)).unwrap();
     apply(state, ANNA, create_code(11)).unwrap();
@@ -171,7 +171,7 @@ fn guesses_are_throttled_without_locking_the_person_out() {
 }
 
 #[test]
-fn a_person_has_a_bounded_number_of_sessions() {
+fn sessions_per_user_are_bounded() {
     let state = &mut team();
     for key in 20..50 {
         apply(state, CONSOLE, open(PASSWORD, key)).unwrap();
@@ -181,7 +181,7 @@ fn a_person_has_a_bounded_number_of_sessions() {
 }
 
 #[test]
-fn a_root_rotation_does_not_wait_for_a_person_without_a_file() {
+fn root_rotation_does_not_wait_for_user_without_credential_file() {
     let state = &mut team();
     let create = CreatePrincipal {
         key: Fingerprint([12; 32]).to_placeholder(),
@@ -193,7 +193,7 @@ fn a_root_rotation_does_not_wait_for_a_person_without_a_file() {
 }
 
 #[test]
-fn a_password_ends_with_the_rotated_key_of_its_person() {
+fn password_is_invalidated_when_user_key_is_rotated() {
     let state = &mut team();
     apply(state, None, set_password("anna", Some(9))).unwrap();
     apply(state, CONSOLE, open(9, 20)).unwrap();

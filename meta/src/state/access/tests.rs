@@ -143,7 +143,7 @@ fn only_the_holders_principal_acts_under_its_grant() {
 }
 
 #[test]
-fn a_node_takes_neither_the_name_nor_the_silent_device_of_another() {
+fn node_cannot_take_name_or_unresponsive_device_of_another() {
     let state = &mut cluster();
     assert_eq!(apply(state, N1, node("n2", [""; 3], vec![])), Err(Code::Denied));
     let take = |state: &mut State, incarnation| {

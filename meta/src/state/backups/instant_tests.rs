@@ -58,7 +58,7 @@ fn filling() -> Fixture {
 }
 
 #[test]
-fn a_volume_is_unusable_until_it_is_linked_to_its_backup() {
+fn instant_restore_volume_is_unusable_until_linked_to_its_backup() {
     let mut fixture = created(None);
     assert!(fixture.0.volumes[&NEW].is_filling());
     assert_eq!(fixture.refused(attach("new.restoring", 1, true)), Code::Recovering);
@@ -152,7 +152,7 @@ fn the_backup_stays_until_the_volume_is_filled() {
 }
 
 #[test]
-fn zeroes_need_the_consent_of_the_user() {
+fn zero_filling_requires_user_consent() {
     let mut fixture = filling();
     let damage = |zeroed| NoteOriginDamage {
         volume: NEW,

@@ -206,7 +206,7 @@ fn a_mover_sets_limits_only_on_its_restore() {
 }
 
 #[test]
-fn a_snapshot_that_somebody_has_locked_expires_later() {
+fn locked_snapshot_expires_later() {
     let mut fixture = Fixture::with_volume();
     let job = fixture.back_up(&[V]);
     fixture
@@ -327,7 +327,7 @@ fn a_tenant_queues_and_cancels_only_within_its_own_series() {
 }
 
 #[test]
-fn nobody_crowds_out_the_jobs_or_the_results_of_others() {
+fn no_tenant_crowds_out_jobs_or_results_of_others() {
     let mut state = Fixture::with_volume().0;
     let verify = |number: usize, volume| queue(number as u64, order(JobKind::Verify, volume));
     for number in 0..=JOBS_PER_SHARE_MAX {

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_proposed_of_a_member_that_would_be_refused_or_change_nothing() {
+    fn invalid_or_no_op_member_change_is_not_proposed() {
         let member = Member {
             address: "a:1".into(),
             directory: 0,

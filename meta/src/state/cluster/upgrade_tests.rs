@@ -90,7 +90,7 @@ const fn storage(id: u64) -> Server {
 }
 
 #[test]
-fn an_old_process_that_comes_before_the_finish_is_applied_keeps_the_level_and_stops_the_clock() {
+fn old_process_seen_before_finish_applies_keeps_level_and_stops_timer() {
     for (name, command) in joiners(OLD).into_iter().chain([("meta/1", member_at(1, OLD))]) {
         let mut fixture = ready();
         assert!(fixture.0.finish_ms().is_some());
@@ -101,7 +101,7 @@ fn an_old_process_that_comes_before_the_finish_is_applied_keeps_the_level_and_st
 }
 
 #[test]
-fn a_program_that_is_too_old_or_skips_a_level_does_not_get_in() {
+fn program_too_old_or_skipping_a_level_is_rejected() {
     let mut fixture = ready();
     assert_eq!(
         fixture.refused(RaiseFeatureLevel { level: Level(NEW + 1) }),
@@ -119,7 +119,7 @@ fn a_program_that_is_too_old_or_skips_a_level_does_not_get_in() {
 }
 
 #[test]
-fn an_upgrade_finishes_by_itself_after_its_time_unless_a_host_restarts_or_it_is_told_never() {
+fn upgrade_auto_finishes_after_delay_unless_host_restarts_or_it_is_disabled() {
     let mut fixture = ready();
     let day = FINISH_UPGRADE_AFTER_MS.0;
     assert_eq!(fixture.0.due_upgrade(true, day), None);
@@ -142,7 +142,7 @@ fn an_upgrade_finishes_by_itself_after_its_time_unless_a_host_restarts_or_it_is_
 }
 
 #[test]
-fn no_upgrade_finishes_while_a_host_may_be_on_its_way_back() {
+fn upgrade_does_not_finish_while_a_host_may_return() {
     let mut fixture = ready();
     fixture.apply(reserve(1, &[storage(1)])).unwrap();
     assert!(
@@ -161,7 +161,7 @@ fn no_upgrade_finishes_while_a_host_may_be_on_its_way_back() {
 }
 
 #[test]
-fn the_state_of_a_later_level_is_refused_in_words() {
+fn state_of_later_level_is_rejected_with_message() {
     let mut state = ready().0;
     assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&state));
     state.feature_level = Level(NEW + 1);
@@ -174,7 +174,7 @@ fn the_state_of_a_later_level_is_refused_in_words() {
 }
 
 #[test]
-fn two_callers_never_get_two_replicas_two_members_or_the_same_host() {
+fn concurrent_restart_requests_never_get_two_replicas_two_members_or_same_host() {
     // Five replicas could do without two nodes.
     let mut fixture = Fixture::new(5);
     fixture

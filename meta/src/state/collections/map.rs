@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_map_agrees_with_the_standard_one_and_a_copy_shows_exactly_what_changed() {
+    fn map_matches_std_map_and_diff_of_copy_is_exact() {
         let mut map = Map::default();
         let mut model = BTreeMap::new();
         let mut rng = Rng::new(1);

@@ -80,14 +80,14 @@ fn a_device_is_shown_with_its_short_id_path_and_host() {
 }
 
 #[test]
-fn groups_are_named_in_runs() {
+fn groups_are_rendered_as_ranges() {
     let parts = |numbers: &[u8]| format_groups(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
     assert_eq!(parts(&[4]), "group 4");
     assert_eq!(parts(&[0, 1, 2, 7, 9, 10]), "groups 0-2, 7, 9-10");
 }
 
 #[test]
-fn a_flood_pushes_out_only_its_own_older_events() {
+fn event_flood_evicts_only_its_own_older_events() {
     let mut state = State::default();
     let count = EVENTS_STORED_MAX as u64 + 1;
     for id in 1..=count {

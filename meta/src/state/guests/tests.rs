@@ -86,7 +86,7 @@ impl Story {
 }
 
 #[test]
-fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
+fn displaced_guest_learns_its_successor_and_event_names_both() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     let turn = Some(story.guests().turn);
@@ -113,7 +113,7 @@ fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
 }
 
 #[test]
-fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
+fn oldest_displaced_guest_is_forgotten_and_recovery_keeps_names() {
     let mut story = Story::new();
     for guest in 1..=66 {
         story.ask(1, guest, ClaimKind::Take);
@@ -142,7 +142,7 @@ fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
 }
 
 #[test]
-fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
+fn released_volume_is_in_use_until_guest_disconnects_cleanly() {
     let mut story = Story::new();
     let volume = || by_name("v");
     let set = |shared, force| UpdateVolume {
@@ -196,7 +196,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
 }
 
 #[test]
-fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
+fn holder_claim_waits_until_recovery_has_its_report() {
     let mut story = Story::new();
     story.fixture.0.find_mut(&by_name("v")).unwrap().1.unclaimed = true;
     story.fixture.0.update_lookup();
@@ -206,7 +206,7 @@ fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
 }
 
 #[test]
-fn a_reader_outlives_its_export_until_somebody_may_have_written() {
+fn reader_survives_export_restart_until_a_write_may_have_happened() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     for run in [1, 3] {
@@ -217,7 +217,7 @@ fn a_reader_outlives_its_export_until_somebody_may_have_written() {
 }
 
 #[test]
-fn readers_push_out_no_zombie_and_take_nothing_after_a_recovery() {
+fn readers_evict_no_zombie_and_acquire_nothing_after_recovery() {
     let mut story = Story::new();
     for guest in 1..=70 {
         story.ask(
@@ -450,7 +450,7 @@ impl Story {
 }
 
 #[test]
-fn a_connecting_guest_is_refused_without_a_trace_unless_the_volume_allows_tcp_takeovers() {
+fn tcp_guest_is_refused_at_connect_unless_volume_allows_takeovers() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     let before = story.guests();
@@ -614,7 +614,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn claims_keep_the_rules_also_when_they_come_late_or_twice(
+    fn claim_invariants_hold_for_late_and_duplicate_claims(
         steps in prop::collection::vec((1..4u8, 0..5u8, 0..ClaimKind::ALL.len(), 0..8u8, any::<prop::sample::Index>()), 1..60),
     ) {
         let mut story = Story::new();

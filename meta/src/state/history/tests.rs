@@ -133,7 +133,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_snapshot_needs_the_last_grant_and_the_last_number_or_a_volume_at_rest() {
+fn snapshot_needs_latest_grant_and_number_or_detached_volume() {
     let mut fixture = Fixture::with_volume();
     let mut at_rest = fixture.ready(V, "s");
     fixture.hold("v");
@@ -178,7 +178,7 @@ fn a_snapshot_needs_the_last_grant_and_the_last_number_or_a_volume_at_rest() {
 }
 
 #[test]
-fn a_list_is_taken_as_a_whole_and_within_the_limits() {
+fn snapshot_list_is_applied_atomically_and_within_limits() {
     let mut fixture = Fixture::with_volume();
     fixture.apply(create("w", GIB)).unwrap();
     let mut both = fixture.ready(V, "s");
@@ -243,7 +243,7 @@ fn a_rollback_can_be_undone_and_a_repeated_or_late_one_undoes_nothing() {
 }
 
 #[test]
-fn a_mark_follows_its_heir_and_stays_unusable_without_one() {
+fn bookmark_follows_child_view_and_stays_unusable_without_one() {
     let mut fixture = Fixture::with_volume();
     let [a, b] = ["a", "b"].map(|name| fixture.take(V, name));
     let mark = |layer| DeleteSnapshots {
@@ -352,7 +352,7 @@ fn clones_of_clones_stay_encrypted_and_their_chain_is_bounded() {
 }
 
 #[test]
-fn a_volume_at_rest_that_is_rolled_back_during_an_attempt_gets_another_attempt() {
+fn rollback_of_detached_volume_during_snapshot_attempt_retries_it() {
     let mut fixture = Fixture::with_volume();
     let first = fixture.take(V, "first");
     let attempt = fixture.ready(V, "second");

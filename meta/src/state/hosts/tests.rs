@@ -133,7 +133,7 @@ fn a_service_registers_only_its_own_credential_and_only_once() {
 }
 
 #[test]
-fn a_running_host_stays_if_its_replicas_have_no_other_place_or_its_guests_run() {
+fn running_host_is_not_removed_if_replicas_have_no_target_or_guests_run() {
     let mut rig = cluster(3);
     let refusal = request_removal(&mut rig, remove("n1")).unwrap_err();
     assert_eq!(refusal.code, Code::NotEnoughDevices);

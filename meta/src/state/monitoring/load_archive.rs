@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_stays_bounded_whatever_the_clock_and_the_reports_say() {
+    fn series_stays_bounded_for_any_clock_and_reports() {
         let mut series = LoadSeries::default();
         let times = (1..3000).map(|step| step * 600_000).chain([u64::MAX, 600_000]);
         for to_ms in times {

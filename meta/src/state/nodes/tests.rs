@@ -35,7 +35,7 @@ fn maintenance(node: u64, duration_ms: u64) -> SetMaintenance {
 }
 
 #[test]
-fn only_what_holds_nothing_is_removed_and_it_does_not_come_back() {
+fn only_empty_node_or_device_is_removed_and_removal_is_permanent() {
     let mut fixture = fixture();
     assert_eq!(fixture.refused(RemoveNode { node: NodeId(1) }), Code::HoldsReplicas);
     assert_eq!(fixture.refused(RemoveDevice { device: device(1) }), Code::HoldsReplicas);
@@ -98,7 +98,7 @@ fn maintenance_is_refused_if_a_volume_would_stop() {
 }
 
 #[test]
-fn maintenance_ends_with_a_restart_with_its_time_or_by_hand() {
+fn maintenance_ends_on_restart_timeout_or_request() {
     let ends: [Command; 3] = [
         start(1, 2).into(),
         Expire { now_ms: 105 }.into(),
@@ -116,7 +116,7 @@ fn maintenance_ends_with_a_restart_with_its_time_or_by_hand() {
 }
 
 #[test]
-fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
+fn outage_preview_reports_single_replicas_and_other_stoppable_nodes() {
     let state = fixture().0;
     let mut outage = Outage::new(&state, [device(4)], |_, _| true);
     assert_eq!(
@@ -143,7 +143,7 @@ fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
 }
 
 #[test]
-fn a_device_is_not_drained_without_another_place() {
+fn device_is_not_drained_without_target() {
     let mut fixture = fixture();
     let drain = |unresponsive| DrainDevice {
         device: device(1),

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn floors_count_once_on_each_device_and_are_refused_with_the_figures() {
+    fn floors_count_once_per_device_and_refusal_reports_the_figures() {
         let mut fixture = Fixture::new(3);
         fixture.apply(does(2, 1000)).unwrap();
         fixture.apply(create("a", 500 * GIB)).unwrap();

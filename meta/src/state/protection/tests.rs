@@ -351,7 +351,7 @@ fn role_backup_locks_only_its_own_snapshots_and_only_the_cluster_key_unlocks() {
 }
 
 #[test]
-fn nothing_but_backups_stays_in_the_reserved_places() {
+fn reserved_snapshot_slots_hold_only_backups() {
     let mut fixture = cluster();
     for number in 0..ORDINARY_SNAPSHOTS_MAX {
         fixture.take(V, &format!("s{number}"));

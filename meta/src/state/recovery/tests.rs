@@ -119,7 +119,7 @@ impl Fixture {
 }
 
 #[test]
-fn the_newest_of_everything_counts_in_any_order_and_all_numbers_rise() {
+fn recovery_takes_newest_state_in_any_order_and_raises_all_counters() {
     let mut old = cluster();
     let backup = old.0.clone();
     let early = old.replica(V);
@@ -213,7 +213,7 @@ fn another_cluster_or_a_clock_that_is_behind_is_refused() {
 }
 
 #[test]
-fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are_heard() {
+fn unknown_volume_survives_two_recoveries_and_is_adopted_once_all_members_report() {
     let replica = cluster().replica(V);
     let mut new = Fixture(State::default());
     for second in [10, 20] {
@@ -245,7 +245,7 @@ fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are
 }
 
 #[test]
-fn members_without_a_copy_do_not_count() {
+fn recovery_ignores_members_without_a_replica() {
     let old = cluster();
     let replica = old.replica(V);
     let mut new = recovered(&old.0, 10);
@@ -274,7 +274,7 @@ fn members_without_a_copy_do_not_count() {
 }
 
 #[test]
-fn after_an_accepted_loss_a_late_copy_is_not_filled_until_the_operator_discards_it() {
+fn late_replica_after_accepted_loss_is_not_filled_until_operator_discards_it() {
     let replica = cluster().replica(V);
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1], &[&replica]);
@@ -292,7 +292,7 @@ fn after_an_accepted_loss_a_late_copy_is_not_filled_until_the_operator_discards_
 }
 
 #[test]
-fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
+fn spare_replaces_device_that_keeps_a_newer_replica() {
     let replica = cluster().replica(V);
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1], &[&replica]);
@@ -311,7 +311,7 @@ fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
 }
 
 #[test]
-fn a_late_copy_with_a_higher_epoch_is_not_dropped_also_after_a_second_recovery() {
+fn late_replica_with_higher_epoch_survives_second_recovery() {
     let mut old = cluster();
     let early = old.replica(V);
     let mut first = recovered(&State::default(), 10);
@@ -331,7 +331,7 @@ fn a_late_copy_with_a_higher_epoch_is_not_dropped_also_after_a_second_recovery()
 }
 
 #[test]
-fn a_living_holder_stays_even_if_it_reports_after_the_end() {
+fn live_holder_stays_even_if_it_reports_after_recovery_ends() {
     let mut old = cluster();
     let former = old.replica(V);
     old.apply(attach("v", 2, true)).unwrap();
@@ -358,7 +358,7 @@ fn a_living_holder_stays_even_if_it_reports_after_the_end() {
 }
 
 #[test]
-fn a_holder_stays_though_it_never_heard_of_its_last_grant() {
+fn holder_stays_even_if_it_never_received_its_last_grant() {
     let mut old = cluster();
     let replica = old.replica(V);
     old.apply(attach("v", 1, true)).unwrap();
@@ -420,7 +420,7 @@ fn a_name_goes_to_the_newest_volume_even_if_that_is_not_served() {
 }
 
 #[test]
-fn copies_are_not_equal_until_they_know_the_size() {
+fn replicas_are_not_equal_until_they_know_the_size() {
     let mut old = cluster();
     for is_told in [false, true] {
         old.apply(attach("v", 1, false)).unwrap();
@@ -512,7 +512,7 @@ fn locked_layers(fixture: &Fixture) -> Vec<Layer> {
 }
 
 #[test]
-fn no_ended_lock_returns() {
+fn recovery_revives_no_expired_lock() {
     let mut old = with_locks(200);
     let backup = old.0.clone();
     let outdated = told(&old, V);
@@ -610,7 +610,7 @@ fn a_node_that_a_recovery_knows_only_from_its_certificate_is_not_admitted() {
 }
 
 #[test]
-fn the_largest_record_comes_back_from_its_descriptor() {
+fn largest_volume_record_is_recovered_from_its_descriptor() {
     let mut old = cluster();
     lock_many(&mut old, 64);
     let volume = old.0.volumes.get_mut(&V).unwrap();
@@ -659,7 +659,7 @@ fn the_largest_record_comes_back_from_its_descriptor() {
 }
 
 #[test]
-fn only_keys_that_are_not_revoked_return_and_only_until_the_end() {
+fn only_unrevoked_keys_return_and_only_until_recovery_ends() {
     let mut old = State::default();
     old.trust.revoke([Fingerprint([1; 32])]);
     let mut new = recovered(&old, 10);
@@ -690,7 +690,7 @@ pub(crate) fn told(old: &Fixture, id: VolumeId) -> VolumeReport {
 }
 
 #[test]
-fn snapshots_and_origins_come_back_and_no_layer_number_is_used_again() {
+fn snapshots_and_origins_are_recovered_and_no_layer_number_is_reused() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     let [deleted, _] = ["a", "b"].map(|name| old.take(V, name));
@@ -731,7 +731,7 @@ fn snapshots_and_origins_come_back_and_no_layer_number_is_used_again() {
 }
 
 #[test]
-fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
+fn clone_or_late_holder_proves_a_commit_unknown_to_devices() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     let mut open = told(&old, V);
@@ -751,7 +751,7 @@ fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
 }
 
 #[test]
-fn an_origin_is_gone_only_when_nobody_can_bring_it_back() {
+fn origin_is_dropped_only_when_it_cannot_be_recovered() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     let early = told(&old, V);
@@ -810,7 +810,7 @@ fn a_restored_volume_keeps_its_name_against_a_newer_one_of_the_backup() {
 }
 
 #[test]
-fn the_trash_comes_back_from_the_devices_and_waits_for_an_operator() {
+fn trash_is_recovered_from_devices_and_waits_for_operator() {
     let mut old = cluster();
     old.apply(trash("v", true)).unwrap();
     let mut new = recovered(&State::default(), 10);
@@ -823,7 +823,7 @@ fn the_trash_comes_back_from_the_devices_and_waits_for_an_operator() {
 }
 
 #[test]
-fn a_retained_volume_comes_back_with_usable_snapshots_and_is_never_purged_unasked() {
+fn retained_volume_is_recovered_with_usable_snapshots_and_never_auto_purged() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     let layer = old.take(V, "s");
@@ -851,7 +851,7 @@ fn a_retained_volume_comes_back_with_usable_snapshots_and_is_never_purged_unaske
 }
 
 #[test]
-fn an_accepted_loss_makes_no_joiner_the_equal_of_an_in_sync_copy() {
+fn accepted_loss_does_not_promote_joining_replica_to_in_sync() {
     let mut old = cluster();
     old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
     let mut new = recovered(&State::default(), 10);

@@ -50,7 +50,7 @@ fn kinds(fixture: &Fixture) -> Vec<EventKind> {
 }
 
 #[test]
-fn a_spare_takes_the_place_of_a_lost_member_and_is_filled() {
+fn spare_replaces_lost_member_and_is_filled() {
     let mut fixture = fixture(4);
     assert_eq!(
         fixture.refused(replace(1, 3, Some(4))),
@@ -94,7 +94,7 @@ fn a_spare_takes_the_place_of_a_lost_member_and_is_filled() {
 }
 
 #[test]
-fn a_spare_must_be_sound_new_to_the_group_and_apart_from_the_others() {
+fn spare_must_be_healthy_new_to_group_and_in_separate_failure_domain() {
     let mut fixture = fixture(5);
     // Another device of node 1, and one that has forgotten something.
     fixture
@@ -161,7 +161,7 @@ fn a_spare_must_be_sound_new_to_the_group_and_apart_from_the_others() {
 }
 
 #[test]
-fn who_is_of_the_rescue_set_stays_named_until_there_is_a_quorum_again() {
+fn rescue_set_members_stay_listed_until_quorum_returns() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {
@@ -196,7 +196,7 @@ fn who_is_of_the_rescue_set_stays_named_until_there_is_a_quorum_again() {
 }
 
 #[test]
-fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_copies_only() {
+fn new_disk_replaces_dead_one_on_same_host_with_only_two_replicas() {
     for allow_single_replica in [true, false] {
         let mut fixture = Fixture::new(2);
         let volume = CreateVolume {
@@ -233,7 +233,7 @@ fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_cop
 }
 
 #[test]
-fn a_device_that_was_formatted_anew_can_take_its_own_place() {
+fn reformatted_device_can_replace_itself() {
     let mut fixture = fixture(3);
     fixture.configure(1, 1, &[1, 2], &[]).unwrap();
     let fresh = DeviceId {
@@ -251,7 +251,7 @@ fn a_device_that_was_formatted_anew_can_take_its_own_place() {
 }
 
 #[test]
-fn silence_and_return_are_written_down_once() {
+fn device_outage_and_return_are_recorded_once() {
     let mut fixture = fixture(3);
     let note = |number, unresponsive| DeviceNote {
         absent_ms: 0,
@@ -295,7 +295,7 @@ fn silence_and_return_are_written_down_once() {
 }
 
 #[test]
-fn what_happens_to_a_volume_is_told_with_its_cause() {
+fn volume_events_include_their_cause() {
     let mut fixture = fixture(3);
     fixture.apply(attach("v", 2, true)).unwrap();
     let repair = Attach {
@@ -363,7 +363,7 @@ fn a_device_that_leaves_many_groups_of_a_volume_makes_one_event() {
 }
 
 #[test]
-fn where_nobody_can_take_a_copy_the_devices_are_looked_at_once_for_all_groups_with_the_same_members() {
+fn failed_spare_search_is_shared_by_groups_with_same_members() {
     let mut fixture = Fixture::new(0);
     let register = |fixture: &mut Fixture, number: u8, capacity_bytes, used_bytes| {
         let registration = DeviceRegistration {

@@ -32,7 +32,7 @@ fn set_nightly(time_zone: &str) -> ChangeSchedules {
 
 /// Rule SC1: a server whose program lacks the zone must apply the command as the others do.
 #[test]
-fn the_state_machine_accepts_a_zone_that_it_does_not_know() {
+fn state_machine_accepts_unknown_time_zone() {
     let mut fixture = Fixture::new(3);
     fixture.apply(set_nightly("Mars/Gale")).unwrap();
     let timing = fixture.0.cluster_schedules()["nightly"]

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_has_one_form_and_survives_encoding() {
+    fn network_has_canonical_form_and_round_trips() {
         for (text, canonical) in [
             ("10.0.0.7", "10.0.0.7/32"),
             ("10.0.0.7/24", "10.0.0.0/24"),

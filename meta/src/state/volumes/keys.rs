@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_may_be_sent_twice_and_late_ones_undo_nothing() {
+    fn key_commands_are_idempotent_and_late_ones_undo_nothing() {
         let mut fixture = held(encrypted("a"));
         let events = fixture.0.last_event();
         for _ in 0..2 {

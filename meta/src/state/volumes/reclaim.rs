@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_has_the_oldest_volumes_that_are_needed_and_nothing_if_they_are_not_enough() {
+    fn reclaim_plan_picks_oldest_needed_volumes_or_none_if_insufficient() {
         let mut fixture = cluster(&[("b/x", 4), ("a/manual", 1), ("a/x", 1), ("a/y", 3), ("a/z", 2)]);
         fixture.apply(trash("a/manual", false)).unwrap();
         for name in ["b/x", "a/x", "a/y", "a/z"] {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_takes_the_place_of_the_oldest_deleted_clone() {
+    fn snapshot_evicts_oldest_deleted_clone() {
         let mut fixture = Fixture::with_volume();
         fixture.apply(create("unrelated", GIB)).unwrap();
         fixture.apply(retain("unrelated")).unwrap();

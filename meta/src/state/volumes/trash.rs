@@ -374,7 +374,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_repair_workers_attach_what_is_in_the_trash() {
+    fn only_repair_workers_can_attach_trashed_volumes() {
         let (mut fixture, _) = replaced();
         let by = |repair_worker| Attach {
             volume: FIRST,

@@ -699,7 +699,7 @@ mod tests {
     /// So the reads in flight are answered when the log of the leader fails. Another member leads a moment later, and a
     /// client that is just attaching need not give up.
     #[test]
-    fn a_member_that_has_stopped_is_no_reason_to_give_up() {
+    fn stopped_member_is_retried_instead_of_failing_the_call() {
         let reply = |code: &'static str| {
             let mut status = Status::internal("stopped");
             status.metadata_mut().insert(CODE_KEY, code.parse().unwrap());

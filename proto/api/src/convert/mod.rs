@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_and_a_phase_come_back_as_they_went() {
+    fn device_and_phase_round_trip() {
         let id = DeviceId {
             uuid: DeviceUuid([7; 16]),
             incarnation: Incarnation(3),

@@ -558,7 +558,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_forgot_is_noticed_even_if_it_has_committed_for_others_since() {
+    fn device_commit_regression_is_detected_despite_later_commits() {
         let mut member = Member::new(DeviceId::default(), Time::ZERO);
         assert_eq!(member.handle_hello(CommitSeq(40), CommitSeq(10)), None);
         member.saw_commit(CommitSeq(100));
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn hedging_follows_what_was_measured() {
+    fn hedge_delay_follows_measured_latency() {
         let limits = ReplicationLimits::DEFAULT;
         let mut latency = LatencyEstimate::default();
         assert_eq!(latency.hedge_after(&limits), limits.hedge_max);

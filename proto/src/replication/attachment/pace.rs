@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn over_any_time_no_more_is_copied_than_the_pace_allows() {
+    fn copy_rate_never_exceeds_the_limit_in_any_interval() {
         let mut bucket = TokenBucket::default();
         bucket.set(at(0), Pace::Blocks(6400));
         let mut now = at(0);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_up_in_a_long_rest_is_a_short_burst() {
+    fn idle_time_allows_only_a_short_burst() {
         let mut bucket = TokenBucket::default();
         bucket.set(at(0), Pace::Blocks(6400));
         let now = at(1_000_000);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_ends_with_the_next_pace_and_leaves_no_debt() {
+    fn new_rate_ends_a_pause_without_debt() {
         let mut bucket = TokenBucket::default();
         bucket.set(at(0), Pace::Blocks(1));
         bucket.copied(100);

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_time_that_keeps_the_load_away_decays() {
+    fn service_time_estimate_of_an_avoided_member_decays() {
         let mut load = ReadLoad::default();
         (0..10).for_each(|_| burst(&mut load, 32, 1000));
         (0..200).for_each(|_| read(&mut load, 100));

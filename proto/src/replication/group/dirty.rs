@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_are_scattered_over_terabytes_are_noted_exactly() {
+    fn dirty_map_tracks_writes_scattered_over_terabytes_exactly() {
         let mut dirty = DirtyMap::new(crate::replication::ReplicationLimits::DEFAULT.dirty_runs_max);
         (0..100_000).for_each(|chunk| dirty.insert(Layer(0), range(chunk, chunk % 1000, 1)));
         assert_eq!(dirty.blocks(), 100_000);
@@ -230,7 +230,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn with_room_it_is_the_set_that_was_put_in(
+        fn dirty_map_is_exact_below_its_capacity(
             steps in prop::collection::vec((any::<bool>(), 0u32..3, 0u32..200, 1u32..130), 1..40)
         ) {
             let mut dirty = DirtyMap::new(80);

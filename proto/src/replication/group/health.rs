@@ -409,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_flaps_is_in_trouble_all_the_time() {
+    fn flapping_member_counts_as_continuously_unhealthy() {
         let at = |ms: u64| Time::from_nanos(ms * 1_000_000);
         let well_after = Duration::from_secs(1);
         let mut health = Health::default();

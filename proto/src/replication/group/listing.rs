@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_out_of_order_is_not_believed() {
+    fn unordered_listing_is_rejected() {
         assert!(!ListStream::new().take(page(vec![run(1, 0, 2, 1), run(0, 0, 1, 1)])));
         assert!(!ListStream::new().take(page(vec![run(1, 0, 2, 1), run(1, 0, 1, 1)])));
         let endless = Collected {

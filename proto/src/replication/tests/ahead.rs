@@ -16,7 +16,7 @@ fn outcome(world: &World) -> Vec<&'static str> {
 }
 
 #[test]
-fn members_that_answer_are_read() {
+fn read_ahead_reads_from_responsive_members() {
     let mut world = attached(usual());
     read_ahead(&mut world, 0);
     while world.deliver_any() {}
@@ -24,7 +24,7 @@ fn members_that_answer_are_read() {
 }
 
 #[test]
-fn a_group_that_is_not_served_skips_it_at_once() {
+fn read_ahead_is_skipped_immediately_while_group_is_not_serving() {
     let mut world = attached(usual());
     let h = world.attach();
     read_ahead(&mut world, h);
@@ -32,7 +32,7 @@ fn a_group_that_is_not_served_skips_it_at_once() {
 }
 
 #[test]
-fn it_is_skipped_when_all_members_are_gone() {
+fn read_ahead_is_skipped_when_all_members_are_disconnected() {
     let mut world = attached(usual());
     read_ahead(&mut world, 0);
     (0..3).for_each(|d| world.disconnect(0, d));
@@ -40,7 +40,7 @@ fn it_is_skipped_when_all_members_are_gone() {
 }
 
 #[test]
-fn it_is_skipped_when_all_members_stay_silent() {
+fn read_ahead_is_skipped_when_all_members_are_unresponsive() {
     let mut world = attached(usual());
     while world.deliver_any() {}
     read_ahead(&mut world, 0);

@@ -31,7 +31,7 @@ fn write(world: &mut World, h: usize, range: BlockRange) {
 }
 
 #[test]
-fn one_answer_serves_a_sweep_up_to_the_next_data_and_until_the_next_write() {
+fn blank_range_is_cached_up_to_next_data_until_next_write() {
     let mut world = attached(usual());
     write(&mut world, 0, end_of(4));
     assert_eq!([0, 1].map(|chunk| answer(&mut world, 0, end_of(chunk))), ["blank"; 2]);
@@ -43,7 +43,7 @@ fn one_answer_serves_a_sweep_up_to_the_next_data_and_until_the_next_write() {
 }
 
 #[test]
-fn a_member_that_lacks_a_write_is_not_believed() {
+fn blank_range_reported_by_a_lagging_member_is_not_trusted() {
     for lagging in 0..3 {
         let mut world = attached(usual());
         world.disconnect(0, lagging);
@@ -57,7 +57,7 @@ fn a_member_that_lacks_a_write_is_not_believed() {
 }
 
 #[test]
-fn a_write_that_only_an_absent_member_has_never_shows_after_the_answer() {
+fn write_on_absent_member_never_appears_after_range_is_reported_blank() {
     let mut world = attached(usual());
     while world.deliver_any() {}
     assert!(world.submit(0, range(0, 1), true));
@@ -81,7 +81,7 @@ fn a_write_that_only_an_absent_member_has_never_shows_after_the_answer() {
 }
 
 #[test]
-fn a_fenced_holder_does_not_answer_from_what_it_has_found() {
+fn fenced_holder_does_not_use_cached_blank_ranges() {
     let mut world = attached(usual());
     assert_eq!(answer(&mut world, 0, range(0, 1)), "blank");
     let h = world.attach();
@@ -91,7 +91,7 @@ fn a_fenced_holder_does_not_answer_from_what_it_has_found() {
 }
 
 #[test]
-fn neither_a_silent_member_nor_a_broken_index_holds_zeroes_up() {
+fn unresponsive_member_or_broken_index_does_not_block_write_zeroes() {
     let mut world = attached(usual());
     while world.deliver_any() {}
     ask(&mut world, 0, range(0, 1));

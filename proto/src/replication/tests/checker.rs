@@ -127,7 +127,7 @@ impl History {
 }
 
 #[test]
-fn a_stale_read_is_found_and_concurrent_ones_are_allowed() {
+fn checker_detects_stale_read_and_allows_concurrent_reads() {
     let mut history = History::default();
     history.invoke_write(0, 1, 0, 10);
     history.write_done(0, 1, 20);
@@ -139,7 +139,7 @@ fn a_stale_read_is_found_and_concurrent_ones_are_allowed() {
 }
 
 #[test]
-fn a_value_that_was_read_and_is_gone_is_found() {
+fn checker_detects_loss_of_a_value_that_was_read() {
     let mut history = History::default();
     history.invoke_write(0, 1, 0, 10);
     history.read(0, 1, 11, 12);

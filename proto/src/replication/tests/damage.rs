@@ -64,7 +64,7 @@ fn found_and_repaired(world: &World) -> (u64, u64) {
 }
 
 #[test]
-fn what_a_member_says_is_damaged_is_copied_from_another_one_and_counted_once() {
+fn reported_damage_is_repaired_from_another_member_and_counted_once() {
     let mut world = written();
     [2, 3, 6].into_iter().for_each(|block| world.rot(1, block));
     // It is said again before it can be repaired.
@@ -78,7 +78,7 @@ fn what_a_member_says_is_damaged_is_copied_from_another_one_and_counted_once() {
 }
 
 #[test]
-fn until_it_is_repaired_a_damaged_block_is_not_read_from_its_member() {
+fn damaged_block_is_not_read_from_its_member_until_repaired() {
     let mut world = written();
     world.rot(1, 2);
     world.tell_damage(0, 1);
@@ -112,7 +112,7 @@ fn two_members_that_have_lost_different_blocks_repair_each_other() {
 }
 
 #[test]
-fn the_last_good_copy_repairs_both_others_also_when_it_was_away_for_a_moment() {
+fn last_good_copy_repairs_both_others_even_after_a_brief_outage() {
     let mut world = written();
     world.disconnect(0, 2);
     (0..2).for_each(|d| world.rot(d, 3));
@@ -132,7 +132,7 @@ fn the_last_good_copy_repairs_both_others_also_when_it_was_away_for_a_moment() {
 }
 
 #[test]
-fn what_is_damaged_on_all_in_sync_members_stays_damaged_and_an_older_copy_never_takes_its_place() {
+fn block_damaged_on_all_in_sync_members_is_never_replaced_by_an_older_copy() {
     let mut world = written();
     let older = world.devices[2].blocks.values().nth(3).unwrap().state;
     world.crash(2);
@@ -256,7 +256,7 @@ fn read_is_damaged(world: &mut World, h: usize) -> bool {
 }
 
 #[test]
-fn what_is_lost_stays_so_when_the_member_that_knew_of_it_is_gone() {
+fn block_stays_lost_after_the_member_that_recorded_the_loss_is_gone() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     // An empty device takes the place of member 2, and then member 0 is gone too.
@@ -274,7 +274,7 @@ fn what_is_lost_stays_so_when_the_member_that_knew_of_it_is_gone() {
 }
 
 #[test]
-fn a_good_copy_of_what_was_lost_is_taken_when_its_member_is_back() {
+fn lost_block_is_recovered_from_a_returning_member() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     world.restart(2);
@@ -288,7 +288,7 @@ fn a_good_copy_of_what_was_lost_is_taken_when_its_member_is_back() {
 
 /// Member 2 comes back when an empty device has its place, and takes that of another member.
 #[test]
-fn a_good_copy_of_what_was_lost_is_taken_when_its_device_takes_a_place_again() {
+fn lost_block_is_recovered_when_its_device_rejoins_in_another_slot() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     let late = std::mem::replace(&mut world.devices[2], Device::new(3));
     fill_a_new_member_2(&mut world, h);
@@ -315,7 +315,7 @@ fn a_good_copy_of_what_was_lost_is_taken_when_its_device_takes_a_place_again() {
 }
 
 #[test]
-fn what_was_lost_is_found_when_its_member_can_read_it_again() {
+fn lost_block_is_recovered_when_it_becomes_readable_again() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     world.mend(0, 3);
@@ -327,7 +327,7 @@ fn what_was_lost_is_found_when_its_member_can_read_it_again() {
 }
 
 #[test]
-fn a_read_of_a_lost_block_waits_for_a_member_that_is_away_for_a_moment() {
+fn read_of_lost_block_waits_out_a_brief_member_outage() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     world.mend(0, 3);
     let reads = world.results.get("read").copied();
@@ -343,7 +343,7 @@ fn a_read_of_a_lost_block_waits_for_a_member_that_is_away_for_a_moment() {
 }
 
 #[test]
-fn a_read_of_a_lost_block_fails_when_the_member_stays_away() {
+fn read_of_lost_block_fails_when_member_stays_offline() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     fill_a_new_member_2(&mut world, h);
@@ -361,7 +361,7 @@ fn a_read_of_a_lost_block_fails_when_the_member_stays_away() {
 
 /// Of two members both know that the block is lost, and one hangs.
 #[test]
-fn what_is_lost_is_said_to_be_while_a_member_hangs() {
+fn lost_block_is_reported_while_a_member_hangs() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     world.meta.down = true;
@@ -374,7 +374,7 @@ fn what_is_lost_is_said_to_be_while_a_member_hangs() {
 }
 
 #[test]
-fn a_write_beside_the_repair_wins_whichever_comes_first() {
+fn concurrent_write_wins_over_repair_in_either_order() {
     for steps in 0..12 {
         let mut world = written();
         world.rot(1, 3);
@@ -393,7 +393,7 @@ fn a_write_beside_the_repair_wins_whichever_comes_first() {
 }
 
 #[test]
-fn damage_that_nobody_has_told_is_found_by_the_next_attachment() {
+fn unreported_damage_is_found_by_the_next_attachment() {
     let mut world = written();
     world.rot(1, 3);
     assert!(world.release(0));
@@ -421,7 +421,7 @@ fn attached_unlisted(meta_down: bool) -> (World, usize) {
 }
 
 #[test]
-fn a_member_that_can_not_say_what_it_holds_is_skipped_and_comes_back_when_it_can() {
+fn member_that_cannot_list_its_blocks_is_skipped_until_it_recovers() {
     let (mut world, h) = attached_unlisted(false);
     let began = world.now;
     world.submit(h, range(2, 4), true);
@@ -451,7 +451,7 @@ fn a_member_that_can_not_say_what_it_holds_is_skipped_and_comes_back_when_it_can
 }
 
 #[test]
-fn with_meta_away_a_member_that_can_not_say_what_it_holds_is_asked_again() {
+fn failed_listing_is_retried_while_meta_is_down() {
     let (mut world, h) = attached_unlisted(true);
     world.submit(h, range(2, 4), true);
     for _ in 0..100 {
@@ -467,7 +467,7 @@ fn with_meta_away_a_member_that_can_not_say_what_it_holds_is_asked_again() {
 }
 
 #[test]
-fn a_member_that_takes_no_copies_any_more_is_ejected_after_a_while() {
+fn member_that_keeps_rejecting_copies_is_ejected() {
     let mut world = written();
     world.rot(1, 3);
     world.devices[1].unlisted = true;
@@ -511,7 +511,7 @@ fn give_spoilt(world: &mut World, d: usize) -> usize {
 }
 
 #[test]
-fn what_is_spoilt_on_the_way_is_asked_for_again_and_not_taken_for_damage() {
+fn data_corrupted_in_transit_is_retried_and_not_counted_as_damage() {
     let mut world = written();
     world.submit(0, range(3, 1), false);
     let spoilt: usize = (0..world.devices.len()).map(|d| give_spoilt(&mut world, d)).sum();
@@ -524,7 +524,7 @@ fn what_is_spoilt_on_the_way_is_asked_for_again_and_not_taken_for_damage() {
 
 /// Bits flip on the ways from all members, again and again: nothing that they hold may be given up for that.
 #[test]
-fn copies_and_reads_that_are_spoilt_on_the_way_never_make_a_block_lost() {
+fn corruption_in_transit_never_marks_a_block_lost() {
     let mut world = written();
     world.rot(1, 3);
     world.tell_damage(0, 1);
@@ -569,7 +569,7 @@ fn only_one_block_is_lost(world: &mut World, h: usize) {
 }
 
 #[test]
-fn one_bad_sector_on_the_last_copy_costs_its_block_and_not_the_volume() {
+fn bad_sector_on_last_copy_loses_only_that_block() {
     let mut world = with_one_of_two_lost();
     world.rot(0, 3);
     (world.may_be_lost, world.ends_waits) = (true, true);
@@ -581,7 +581,7 @@ fn one_bad_sector_on_the_last_copy_costs_its_block_and_not_the_volume() {
 }
 
 #[test]
-fn a_fresh_attachment_goes_on_with_the_last_copy_though_it_has_a_bad_sector() {
+fn new_attachment_serves_from_last_copy_despite_a_bad_sector() {
     let mut world = with_one_of_two_lost();
     world.rot(0, 3);
     (world.may_be_lost, world.ends_waits) = (true, true);
@@ -596,7 +596,7 @@ fn a_fresh_attachment_goes_on_with_the_last_copy_though_it_has_a_bad_sector() {
 
 /// Another device was filled without block 3, and could not be admitted yet.
 #[test]
-fn what_the_last_copy_can_not_read_is_taken_from_the_missing_one_if_that_comes_back_in_time() {
+fn unreadable_block_of_last_copy_is_recovered_if_missing_member_returns_in_time() {
     let mut world = with_one_of_two_lost();
     world.rot(0, 3);
     exchange(&mut world, 0, 1);
@@ -625,7 +625,7 @@ fn comparisons(world: &World) -> usize {
 
 /// A comparison of everything stops the guests' I/O.
 #[test]
-fn while_a_block_is_lost_all_are_compared_only_for_a_device_that_may_have_it() {
+fn lost_block_triggers_full_comparison_only_for_a_device_that_may_have_it() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     let before = comparisons(&world);
@@ -658,7 +658,7 @@ fn while_a_block_is_lost_all_are_compared_only_for_a_device_that_may_have_it() {
 /// Without meta a member that is missing can't be ejected: were the others compared, nothing could be served
 /// afterwards.
 #[test]
-fn a_bad_sector_stops_nobody_while_meta_is_away_and_a_member_too() {
+fn bad_sector_does_not_block_io_while_meta_and_a_member_are_down() {
     let mut world = written();
     world.meta.down = true;
     world.crash(2);

@@ -163,37 +163,37 @@ fn a_pause_of_the_holder_counts_against_nobody(limits: ReplicationLimits) {
 }
 
 #[test]
-fn the_first_read_after_a_long_absence_costs_few_messages() {
+fn first_read_after_long_outage_needs_few_messages() {
     the_first_read_does_not_wait_for_the_past(usual());
 }
 
 #[test]
-fn an_early_read_is_never_taken_back() {
+fn early_read_result_is_never_rolled_back() {
     what_an_early_read_has_returned_stays(usual());
 }
 
 #[test]
-fn an_early_read_finds_what_was_acknowledged() {
+fn early_read_returns_acknowledged_writes() {
     an_early_read_waits_for_enough_members(usual());
 }
 
 #[test]
-fn an_open_write_counts_in_a_comparison() {
+fn comparison_accounts_for_in_flight_write() {
     nobody_is_ejected_while_an_open_write_hides_what_a_member_lacks(usual());
 }
 
 #[test]
-fn progress_counts_and_not_the_time_to_the_end() {
+fn member_timeout_depends_on_progress_not_total_duration() {
     a_member_that_works_is_not_skipped(usual());
 }
 
 #[test]
-fn time_in_which_the_holder_did_not_run_does_not_count() {
+fn holder_stall_does_not_count_towards_member_timeout() {
     a_pause_of_the_holder_counts_against_nobody(usual());
 }
 
 #[test]
-fn early_reads_write_back_only_what_members_disagree_on() {
+fn early_reads_write_back_only_blocks_that_differ() {
     let mut world = attached(usual());
     complete(&mut world, 0, range(0, 4), true);
     while world.deliver_any() {}
@@ -233,7 +233,7 @@ fn with_one_lagging(before_the_attach: impl FnOnce(&mut World)) -> (World, usize
 }
 
 #[test]
-fn an_early_write_that_full_members_refuse_is_undone_with_the_newest_of_their_contents() {
+fn early_write_refused_by_full_members_is_rolled_back_to_their_newest_content() {
     let (mut world, h) = with_one_lagging(|_| {});
     let old = world.devices[1].value(Layer(0), range(0, 1));
     (world.devices[1].full, world.devices[2].full) = (true, true);
@@ -249,7 +249,7 @@ fn an_early_write_that_full_members_refuse_is_undone_with_the_newest_of_their_co
 }
 
 #[test]
-fn a_copy_that_was_made_anew_has_no_say_in_an_early_read() {
+fn recreated_replica_is_ignored_by_early_read() {
     let (mut world, h) = with_one_lagging(|world| {
         world.devices[0].groups.clear();
         world.devices[0].blocks.clear();
@@ -267,7 +267,7 @@ fn a_copy_that_was_made_anew_has_no_say_in_an_early_read() {
 
 #[cfg(feature = "canary")]
 #[test]
-fn each_planted_bug_is_found() {
+fn planted_early_io_bugs_are_detected() {
     use crate::planted::Planted;
 
     let stories: [(fn(ReplicationLimits), Planted); 6] = [

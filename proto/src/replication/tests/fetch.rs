@@ -75,7 +75,7 @@ fn caught_up(world: &mut World) {
 }
 
 #[test]
-fn a_member_that_was_away_reads_what_it_lacks_from_another_one() {
+fn returning_member_fetches_missing_blocks_from_a_peer() {
     let mut world = behind(usual());
     asked(&mut world);
     caught_up(&mut world);
@@ -129,7 +129,7 @@ fn damage_at_the_source_is_seen_by_the_coordinator_itself_and_repaired_on_both()
 }
 
 #[test]
-fn where_one_member_can_not_reach_the_other_copies_go_through_the_coordinator_and_it_is_tried_again_later() {
+fn unreachable_peer_falls_back_to_coordinator_copies_and_is_retried_later() {
     let limits = ReplicationLimits {
         copy_blocks: 1,
         ..usual()
@@ -164,7 +164,7 @@ fn where_one_member_can_not_reach_the_other_copies_go_through_the_coordinator_an
 }
 
 #[test]
-fn a_source_that_is_frozen_holds_nothing_for_ever() {
+fn frozen_fetch_source_does_not_block_forever() {
     let mut world = behind(usual());
     let source = asked(&mut world);
     world.frozen = Some(source);
@@ -180,7 +180,7 @@ fn a_source_that_is_frozen_holds_nothing_for_ever() {
 /// The source goes and comes back between the question and the answer: what was read there may be older than what was
 /// acknowledged, so it counts for nothing, and nothing else is begun before the answer has come.
 #[test]
-fn what_was_read_from_a_source_that_was_lost_meanwhile_does_not_count() {
+fn fetch_from_a_source_that_disconnected_meanwhile_is_discarded() {
     let mut world = behind(usual());
     let source = asked(&mut world);
     let lacking = |world: &World| {
@@ -202,7 +202,7 @@ fn what_was_read_from_a_source_that_was_lost_meanwhile_does_not_count() {
 }
 
 #[test]
-fn a_source_that_was_started_anew_gives_nothing_that_counts() {
+fn fetch_from_a_restarted_source_is_discarded() {
     let mut world = behind(usual());
     let source = asked(&mut world);
     world.devices[source].restart(world.now);
@@ -218,7 +218,7 @@ fn a_source_that_was_started_anew_gives_nothing_that_counts() {
 }
 
 #[test]
-fn nothing_is_written_for_a_holder_that_was_superseded_while_it_was_fetched() {
+fn fetch_writes_nothing_for_a_superseded_holder() {
     let mut world = behind(usual());
     let source = asked(&mut world);
     let before: Vec<_> = world.devices[2].blocks.values().map(|held| held.state).collect();
@@ -241,7 +241,7 @@ fn nothing_is_written_for_a_holder_that_was_superseded_while_it_was_fetched() {
 /// Until a group is served its members are waited for, and who holds it up must be seen at once: no copy of that time
 /// is a matter between two members.
 #[test]
-fn before_a_group_is_served_the_coordinator_copies_itself() {
+fn coordinator_copies_blocks_itself_until_the_group_is_serving() {
     let mut world = behind(usual());
     world.connect(0, 2);
     world.abandon(0);

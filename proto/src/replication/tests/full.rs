@@ -58,7 +58,7 @@ fn a_full_member_that_lacks_blocks_does_not_keep_the_next_attachment_from_being_
 
 /// It goes on listing what it holds, and gives copies, after it was skipped: that is no sign that it has room.
 #[test]
-fn a_full_member_that_still_answers_everything_else_is_skipped_for_good() {
+fn full_but_responsive_member_stays_skipped() {
     for before in 50..60 {
         let mut world = one_full(usual(), before, 2);
         is_served_without_the_full_one(&mut world, Duration::from_millis(10));
@@ -66,7 +66,7 @@ fn a_full_member_that_still_answers_everything_else_is_skipped_for_good() {
 }
 
 #[test]
-fn who_comes_back_takes_the_place_of_a_full_one_in_a_comparison_that_could_not_do_without() {
+fn returning_member_replaces_a_full_one_that_blocks_the_comparison() {
     let mut world = one_full(usual(), 2, 4);
     assert!(world.release(0));
     world.crash(2);
@@ -107,7 +107,7 @@ fn attach_with_one_of_two_full(world: &mut World) -> usize {
 }
 
 #[test]
-fn with_two_in_sync_one_that_was_ejected_stands_in_for_a_full_one() {
+fn ejected_member_substitutes_for_a_full_one_of_two_in_sync() {
     let mut world = attached(usual());
     world.submit(0, range(0, 1), true);
     world.run_until("written", |world| world.is_idle(0));
@@ -123,7 +123,7 @@ fn with_two_in_sync_one_that_was_ejected_stands_in_for_a_full_one() {
 
 /// The same, but who could stand in goes away again.
 #[test]
-fn a_full_member_is_asked_again_when_who_was_to_stand_in_for_it_is_lost() {
+fn full_member_is_retried_when_its_substitute_is_lost() {
     let mut world = attached(usual());
     let h = attach_with_one_of_two_full(&mut world);
     let is_skipped = |notice: &Notice| matches!(notice, Notice::Skipped { .. });
@@ -162,7 +162,7 @@ fn ends_soon(world: &mut World) {
 }
 
 #[test]
-fn a_write_that_one_member_has_no_room_for_goes_to_one_that_was_behind() {
+fn write_refused_by_a_full_member_goes_to_a_lagging_member() {
     let mut world = one_behind();
     world.devices[1].full = true;
     world.submit(0, range(7, 1), true);
@@ -173,7 +173,7 @@ fn a_write_that_one_member_has_no_room_for_goes_to_one_that_was_behind() {
 }
 
 #[test]
-fn a_write_that_waits_for_a_silent_member_goes_to_one_that_was_behind_as_soon_as_it_is_not() {
+fn write_blocked_on_unresponsive_member_goes_to_lagging_member_once_it_catches_up() {
     let mut world = one_behind();
     world.frozen = Some(1);
     world.submit(0, range(7, 1), true);
@@ -181,7 +181,7 @@ fn a_write_that_waits_for_a_silent_member_goes_to_one_that_was_behind_as_soon_as
 }
 
 #[test]
-fn a_write_that_waits_for_a_member_that_is_away_ends_when_a_full_one_has_room_again() {
+fn write_blocked_on_offline_member_completes_when_a_full_member_has_space_again() {
     let mut world = attached(usual());
     world.meta.down = true;
     world.crash(2);

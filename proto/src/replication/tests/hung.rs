@@ -40,7 +40,7 @@ fn goes_on_with_one_copy(world: &mut World) {
 }
 
 #[test]
-fn of_two_copies_the_one_that_hangs_is_ejected_where_one_is_enough() {
+fn hung_member_of_two_is_ejected_if_single_replica_is_allowed() {
     let mut world = with_two_copies();
     world.submit(0, range(0, 1), true);
     world.run_slowly_until("written on both", MESSAGE, |world| world.is_idle(0));
@@ -52,7 +52,7 @@ fn of_two_copies_the_one_that_hangs_is_ejected_where_one_is_enough() {
 }
 
 #[test]
-fn of_two_copies_one_that_hangs_from_its_first_write_on_is_ejected_too() {
+fn member_of_two_that_hangs_from_its_first_write_is_ejected() {
     let mut world = with_two_copies();
     world.run_until("served", |world| {
         world.status(0).iter().all(|group| group.phase == GroupPhase::Serving)
@@ -61,7 +61,7 @@ fn of_two_copies_one_that_hangs_from_its_first_write_on_is_ejected_too() {
 }
 
 #[test]
-fn of_two_copies_one_that_was_slow_is_not_waited_for_longer_when_it_hangs() {
+fn earlier_slowness_does_not_delay_ejection_of_a_hung_member() {
     let mut world = with_two_copies();
     world.run_until("served", |world| world.status(0)[0].phase == GroupPhase::Serving);
     world.frozen = Some(1);
@@ -80,7 +80,7 @@ fn of_two_copies_one_that_was_slow_is_not_waited_for_longer_when_it_hangs() {
 }
 
 #[test]
-fn what_of_a_volume_holds_data_is_asked_of_another_member_when_one_hangs() {
+fn allocation_query_fails_over_from_a_hung_member() {
     for d in 0..3 {
         let mut world = attached(usual());
         // Every second block: a list of several pages.
@@ -105,7 +105,7 @@ fn what_of_a_volume_holds_data_is_asked_of_another_member_when_one_hangs() {
 }
 
 #[test]
-fn a_member_that_hangs_while_all_are_compared_costs_one_more_comparison_and_not_two() {
+fn member_hanging_during_full_comparison_causes_only_one_extra_comparison() {
     let mut world = attached(usual());
     world.submit(0, range(0, 4), true);
     world.run_until("written", |world| world.is_idle(0));
@@ -145,7 +145,7 @@ fn hanging_where_another_could_stand_in(limits: ReplicationLimits) -> (World, us
 }
 
 #[test]
-fn with_two_in_sync_one_that_is_silent_for_a_moment_is_waited_for() {
+fn briefly_unresponsive_member_of_two_in_sync_is_not_replaced() {
     let patient = ReplicationLimits {
         eject_after: Duration::from_secs(5),
         ..usual()
@@ -164,7 +164,7 @@ fn with_two_in_sync_one_that_is_silent_for_a_moment_is_waited_for() {
 }
 
 #[test]
-fn with_two_in_sync_another_one_stands_in_for_one_that_hangs_for_long() {
+fn long_hung_member_of_two_in_sync_gets_a_substitute() {
     let (mut world, h) = hanging_where_another_could_stand_in(usual());
     world.run_until("read", |world| world.is_idle(h) && is_served(world, h));
     assert_eq!(
@@ -177,7 +177,7 @@ fn with_two_in_sync_another_one_stands_in_for_one_that_hangs_for_long() {
 /// Two copies, both of which acknowledge each write, and one hangs: writes go on when another device has taken its
 /// place, and that one can be filled from the other replica only.
 #[test]
-fn a_device_is_not_filled_from_a_member_that_hangs() {
+fn rebuild_does_not_copy_from_a_hung_member() {
     for hangs in 0..2 {
         let mut world = with_both_needed();
         world.frozen = Some(hangs);
@@ -190,7 +190,7 @@ fn a_device_is_not_filled_from_a_member_that_hangs() {
 /// All must be compared, as nobody can read block 3; and one of them hangs, with a write that the others have
 /// acknowledged.
 #[test]
-fn nobody_waits_for_a_member_that_hangs_while_a_group_drains() {
+fn draining_group_does_not_wait_for_a_hung_member() {
     let mut world = attached(usual());
     world.submit(0, range(0, 8), true);
     world.run_until("written on all", |world| world.is_idle(0) && world.is_complete(0));
@@ -214,7 +214,7 @@ fn nobody_waits_for_a_member_that_hangs_while_a_group_drains() {
 
 /// The worst of both: what the good copy can't read only the one that hangs could give.
 #[test]
-fn a_bad_sector_beside_a_member_that_hangs_costs_its_block_and_not_the_volume() {
+fn bad_sector_with_a_hung_member_loses_only_that_block() {
     for hangs in 0..2 {
         let mut world = with_both_needed();
         world.frozen = Some(hangs);
@@ -228,7 +228,7 @@ fn a_bad_sector_beside_a_member_that_hangs_costs_its_block_and_not_the_volume() 
 }
 
 #[test]
-fn members_that_are_all_busy_with_reads_stay() {
+fn members_busy_with_reads_are_not_ejected() {
     let mut world = attached(usual());
     world.submit(0, range(0, 4), true);
     world.run_slowly_until("written", MESSAGE, |world| world.is_idle(0));

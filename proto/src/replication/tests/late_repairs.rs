@@ -50,7 +50,7 @@ fn the_source_stays_away(limits: ReplicationLimits) {
 }
 
 #[test]
-fn without_the_source_of_a_late_copy_another_attachment_follows() {
+fn missing_source_of_late_repair_copy_forces_reattach() {
     the_source_stays_away(usual());
     let planted = Planted::LateRepairIgnored;
     let is_found =
@@ -59,7 +59,7 @@ fn without_the_source_of_a_late_copy_another_attachment_follows() {
 }
 
 #[test]
-fn a_source_that_has_forgotten_the_write_counts_as_missing() {
+fn source_that_lost_the_write_counts_as_missing() {
     let (mut world, late) = with_late_copies(usual());
     world.crash(0);
     world.devices[0].blocks.clear();

@@ -107,7 +107,7 @@ fn reads_and_writes_are_linearizable_without_faults() {
 }
 
 #[test]
-fn losing_connections_and_members_shows_nothing_stale() {
+fn connection_and_member_loss_cause_no_stale_reads() {
     let faults = Faults {
         disconnects: true,
         crashes: true,
@@ -117,7 +117,7 @@ fn losing_connections_and_members_shows_nothing_stale() {
 }
 
 #[test]
-fn members_are_ejected_and_join_again_while_meta_loses_answers() {
+fn members_are_ejected_and_rejoin_despite_lost_meta_responses() {
     let faults = Faults {
         disconnects: true,
         crashes: true,
@@ -129,7 +129,7 @@ fn members_are_ejected_and_join_again_while_meta_loses_answers() {
 }
 
 #[test]
-fn a_holder_that_was_superseded_neither_writes_nor_reads() {
+fn superseded_holder_can_neither_write_nor_read() {
     let faults = Faults {
         disconnects: true,
         crashes: true,
@@ -140,7 +140,7 @@ fn a_holder_that_was_superseded_neither_writes_nor_reads() {
 }
 
 #[test]
-fn one_device_that_forgets_and_rots_is_never_believed() {
+fn one_device_with_lost_writes_and_bit_rot_never_corrupts_reads() {
     let faults = Faults {
         disconnects: true,
         crashes: true,
@@ -182,7 +182,7 @@ fn torn_writes_lose_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn what_failed_for_lack_of_space_is_never_read() {
+fn write_that_failed_for_lack_of_space_is_never_visible() {
     let faults = Faults {
         disconnects: true,
         crashes: true,
@@ -216,27 +216,27 @@ mod canaries {
     }
 
     #[test]
-    fn nothing_is_found_where_no_bug_is() {
+    fn checker_passes_without_planted_bug() {
         assert!(!is_found_within(20, Planted::Nothing));
     }
 
     #[test]
-    fn an_acknowledgement_of_one_copy_is_found() {
+    fn checker_detects_ack_at_one_copy() {
         assert!(is_found(Planted::AckAtOneCopy));
     }
 
     #[test]
-    fn reading_from_a_lagging_member_is_found() {
+    fn checker_detects_read_from_lagging_member() {
         assert!(is_found(Planted::ReadFromLagging));
     }
 
     #[test]
-    fn serving_without_a_comparison_is_found() {
+    fn checker_detects_serving_without_comparison() {
         assert!(is_found(Planted::SkipReconcile));
     }
 
     #[test]
-    fn ejecting_without_asking_meta_is_found() {
+    fn checker_detects_ejection_without_meta_commit() {
         let planted = Planted::EjectWithoutCommit;
         let limits = ReplicationLimits { planted, ..usual() };
         let story = || stories::who_was_ejected_has_no_say_for_the_next_holder(limits);
@@ -244,17 +244,17 @@ mod canaries {
     }
 
     #[test]
-    fn a_resync_that_keeps_what_is_highest_is_found() {
+    fn checker_detects_resync_by_highest_version() {
         assert!(is_found(Planted::ResyncByHighest));
     }
 
     #[test]
-    fn counting_joining_members_for_the_quorum_is_found() {
+    fn checker_detects_joining_member_counted_in_quorum() {
         assert!(is_found(Planted::JoinerCounted));
     }
 
     #[test]
-    fn proposing_before_the_repairs_are_durable_is_found() {
+    fn checker_detects_proposal_before_repairs_are_durable() {
         let planted = Planted::ProposeBeforeRepair;
         let limits = ReplicationLimits { planted, ..usual() };
         let story = || stories::who_is_lost_stays_in_sync_until_the_others_have_what_it_had(limits);
@@ -262,7 +262,7 @@ mod canaries {
     }
 
     #[test]
-    fn returning_reads_that_nobody_vouches_for_is_found() {
+    fn checker_detects_unconfirmed_reads() {
         let planted = Planted::StaleReadAfterTakeOver;
         let limits = ReplicationLimits { planted, ..usual() };
         let story = || stories::a_holder_that_is_cut_off_from_a_quorum_reads_nothing_stale(limits);
@@ -270,7 +270,7 @@ mod canaries {
     }
 
     #[test]
-    fn going_on_when_fenced_is_found() {
+    fn checker_detects_ignored_fencing() {
         assert!(is_found(Planted::IgnoreFenced));
     }
 }

@@ -29,7 +29,7 @@ fn reader(world: &mut World, start: u32, count: u32, takes: Duration) -> usize {
 }
 
 #[test]
-fn long_reads_are_spread_over_all_members_and_each_place_stays_with_one() {
+fn large_reads_are_spread_over_members_with_stable_offset_affinity() {
     let mut world = settled();
     let takes = Duration::from_micros(100);
     let pass =
@@ -42,7 +42,7 @@ fn long_reads_are_spread_over_all_members_and_each_place_stays_with_one() {
 }
 
 #[test]
-fn a_slow_member_is_not_asked_for_long_reads() {
+fn slow_member_gets_no_large_reads() {
     let mut world = settled();
     let usual = reader(&mut world, 0, STRIPE, Duration::from_micros(100));
     for _ in 0..40 {
@@ -113,7 +113,7 @@ fn a_burst_of_small_reads_is_spread_over_equal_members_but_stays_with_a_much_fas
 }
 
 #[test]
-fn rare_reads_cause_few_trials() {
+fn infrequent_reads_cause_few_latency_probes() {
     let mut world = settled();
     timed_reads(&mut world, 3, 1, [100, 600, 600]);
     let mut trials = 0;
@@ -125,7 +125,7 @@ fn rare_reads_cause_few_trials() {
 }
 
 #[test]
-fn a_frozen_member_gets_one_trial_and_no_read_waits_for_it() {
+fn frozen_member_gets_one_probe_and_delays_no_read() {
     let mut world = settled();
     timed_reads(&mut world, 3, 1, [100, 600, 600]);
     world.frozen = Some(2);
@@ -176,7 +176,7 @@ fn blocks_that_no_single_member_holds_are_read_from_several() {
 }
 
 #[test]
-fn of_what_is_listed_by_nobody_it_is_said_that_it_holds_data() {
+fn range_that_no_member_can_list_is_reported_as_allocated() {
     let mut world = none_with_all();
     world.ask_status(0, range(0, 16));
     world.run_until("answered", |world| world.is_idle(0));
@@ -185,7 +185,7 @@ fn of_what_is_listed_by_nobody_it_is_said_that_it_holds_data() {
 }
 
 #[test]
-fn what_one_of_several_can_not_read_is_waited_for_and_what_it_gets_meanwhile_is_asked_of_it() {
+fn read_waits_until_the_only_member_with_a_good_block_returns() {
     let mut world = none_with_all();
     world.rot(1, 2);
     while !world.results.contains_key("read") {

@@ -112,14 +112,14 @@ fn gives_its_place(world: &mut World, h: usize) {
 }
 
 #[test]
-fn who_is_to_give_its_place_keeps_it_while_another_member_is_lost() {
+fn outgoing_member_stays_while_another_member_is_lost() {
     let mut world = with_one_too_many();
     world.connect(0, 0);
     gives_its_place(&mut world, 0);
 }
 
 #[test]
-fn the_next_holder_knows_too_who_was_to_give_its_place() {
+fn next_holder_knows_the_outgoing_member() {
     let mut world = with_one_too_many();
     world.abandon(0);
     let h = world.attach();
@@ -128,7 +128,7 @@ fn the_next_holder_knows_too_who_was_to_give_its_place() {
 }
 
 #[test]
-fn copies_keep_the_pace_that_they_are_given_and_a_pause_stops_them() {
+fn rebuild_copies_obey_rate_limit_and_pause() {
     let mut limits = usual();
     limits.copy_blocks = 1;
     let mut world = attached(limits);
@@ -163,7 +163,7 @@ fn copies_keep_the_pace_that_they_are_given_and_a_pause_stops_them() {
 }
 
 #[test]
-fn a_rebuild_that_is_taken_over_goes_on_with_what_was_copied() {
+fn rebuild_resumes_from_its_progress_after_takeover() {
     let mut limits = usual();
     limits.copy_blocks = 1;
     let mut world = attached(limits);
@@ -231,7 +231,7 @@ pub(super) fn check_exchanged(world: &mut World, h: usize, left: usize) {
 }
 
 #[test]
-fn a_device_takes_the_place_of_a_lost_one_without_which_nothing_is_written() {
+fn spare_replaces_a_lost_member_needed_for_write_quorum() {
     let mut world = with_one_of_two_lost();
     world.submit(0, range(3, 1), true);
     world.submit(0, range(5, 1), false);
@@ -245,7 +245,7 @@ fn a_device_takes_the_place_of_a_lost_one_without_which_nothing_is_written() {
 }
 
 #[test]
-fn a_fresh_attachment_lets_a_device_take_the_place_of_a_lost_one_without_which_nothing_is_written() {
+fn new_attachment_lets_spare_replace_a_lost_member_needed_for_write_quorum() {
     let mut world = with_one_of_two_lost();
     world.abandon(0);
     world.move_copy(1, 2);
@@ -283,7 +283,7 @@ fn a_move_keeps_the_old_device_if_the_new_one_would_have_the_only_copy() {
 
 /// With two hosts and two replicas there is no other device. Its holder dies while it is being filled.
 #[test]
-fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
+fn reformatted_device_replaces_its_former_incarnation() {
     let mut world = with_one_of_two_lost();
     world.devices[2].id = DeviceId {
         incarnation: Incarnation(2),

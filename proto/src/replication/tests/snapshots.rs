@@ -50,7 +50,7 @@ fn values(world: &World, view: Layer, block: u32) -> [Option<u64>; 3] {
 }
 
 #[test]
-fn snapshots_never_change_whatever_fails() {
+fn snapshots_are_immutable_under_faults() {
     let faults = Faults {
         disconnects: true,
         crashes: true,
@@ -64,7 +64,7 @@ fn snapshots_never_change_whatever_fails() {
 }
 
 #[test]
-fn a_volume_without_snapshots_sends_no_table() {
+fn volume_without_snapshots_sends_no_view_table() {
     let mut world = attached(usual());
     write(&mut world, 0);
     assert!(world.release(0) && world.is_told());
@@ -153,7 +153,7 @@ fn the_origin_ends_when_each_member_has_all_of_it_in_a_checkpoint(limits: Replic
 }
 
 #[test]
-fn these_stories_hold_and_each_finds_its_planted_bug() {
+fn snapshot_scenarios_pass_and_detect_their_planted_bugs() {
     use crate::planted::{BUILT_IN, Planted};
     let stories: [(fn(ReplicationLimits), Planted); 5] = [
         (the_cut_parts_open_writes_from_later_ones, Planted::EarlyProposal),
@@ -179,7 +179,7 @@ fn these_stories_hold_and_each_finds_its_planted_bug() {
 }
 
 #[test]
-fn after_ready_only_meta_ends_an_attempt() {
+fn only_meta_ends_a_snapshot_attempt_after_ready() {
     for is_committed in [false, true] {
         let mut world = attached(usual());
         world.close_head(None);
@@ -197,7 +197,7 @@ fn after_ready_only_meta_ends_an_attempt() {
 }
 
 #[test]
-fn an_attempt_without_a_quorum_is_given_up_and_its_writes_go_on() {
+fn snapshot_attempt_without_quorum_is_aborted_and_writes_resume() {
     let mut world = attached(usual());
     (1..3).for_each(|d| world.disconnect(0, d));
     write(&mut world, 0);
@@ -215,7 +215,7 @@ fn an_attempt_without_a_quorum_is_given_up_and_its_writes_go_on() {
 }
 
 #[test]
-fn the_attempt_of_a_dead_holder_ends_even_if_meta_has_forgotten_it() {
+fn snapshot_attempt_of_dead_holder_ends_even_if_meta_forgot_it() {
     for last_number in [Layer(1), Layer(0)] {
         let mut world = attached(usual());
         world.close_head(None);
@@ -235,7 +235,7 @@ fn the_attempt_of_a_dead_holder_ends_even_if_meta_has_forgotten_it() {
 }
 
 #[test]
-fn views_that_no_deletion_explains_need_another_attachment() {
+fn views_missing_without_a_deletion_force_reattach() {
     let mut world = attached(usual());
     let views = &mut world.meta.lineage.views;
     views.table = views.table.snapshot(Layer(1), Version::OF_ORIGIN).unwrap();
@@ -245,7 +245,7 @@ fn views_that_no_deletion_explains_need_another_attachment() {
 }
 
 #[test]
-fn a_refused_write_is_put_back_below_the_cut_with_the_content_of_the_origin() {
+fn refused_write_is_rolled_back_below_the_cut_to_origin_content() {
     let mut world = clone_of_a_small_origin(usual(), false);
     (1..3).for_each(|d| world.devices[d].full = true);
     world.submit(0, range(2, 30), true);
@@ -288,7 +288,7 @@ fn a_block_that_is_lost_in_a_snapshot_is_lost_in_the_head_unless_it_was_overwrit
 }
 
 #[test]
-fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
+fn late_zero_sync_mark_does_not_reset_mark_of_filled_replica() {
     let mut world = attached(usual());
     snapshot(&mut world);
     world.run_until("told", World::is_told);
@@ -315,7 +315,7 @@ fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
 }
 
 #[test]
-fn a_device_that_missed_its_marks_gets_one_after_the_newest_snapshot_is_deleted() {
+fn device_without_sync_marks_gets_one_after_newest_snapshot_is_deleted() {
     let mut world = attached(usual());
     let kept = snapshot(&mut world);
     world.run_until("told", World::is_told);
@@ -358,7 +358,7 @@ fn dead_spans_are_closed_when_no_member_has_their_pages() {
 }
 
 #[test]
-fn a_late_answer_does_not_vouch_for_a_later_write_that_is_not_awaited_any_more() {
+fn late_response_does_not_confirm_a_later_abandoned_write() {
     let mut world = attached(usual());
     write(&mut world, 2);
     world.pace(0, Pace::Paused);
@@ -380,7 +380,7 @@ fn a_late_answer_does_not_vouch_for_a_later_write_that_is_not_awaited_any_more()
 }
 
 #[test]
-fn writes_that_full_members_refuse_again_take_nothing_of_their_reserve() {
+fn repeatedly_refused_writes_do_not_consume_the_reserve_of_full_members() {
     let mut world = attached(usual());
     (0..8).for_each(|block| write(&mut world, block));
     snapshot(&mut world);
@@ -394,7 +394,7 @@ fn writes_that_full_members_refuse_again_take_nothing_of_their_reserve() {
 
 /// The holder can't know whether a rollback would overwrite compressed blocks, and so take space.
 #[test]
-fn without_a_snapshot_too_only_the_first_refused_write_is_rolled_back() {
+fn only_first_refused_write_is_rolled_back_even_without_snapshot() {
     let mut world = attached(usual());
     (1..3).for_each(|d| world.devices[d].full = true);
     (0..8).for_each(|block| write(&mut world, block));
@@ -402,7 +402,7 @@ fn without_a_snapshot_too_only_the_first_refused_write_is_rolled_back() {
 }
 
 #[test]
-fn a_list_of_an_unknown_view_is_not_believed() {
+fn listing_of_unknown_view_is_rejected() {
     let mut world = attached(usual());
     write(&mut world, 0);
     let (key, held) = world.devices[0].blocks.pop_first().unwrap();

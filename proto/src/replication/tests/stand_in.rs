@@ -42,7 +42,7 @@ fn with_a_joiner_that_lacks_a_block() -> World {
 }
 
 #[test]
-fn who_was_ejected_and_is_back_stands_in_for_a_member_that_is_lost() {
+fn returning_ejected_member_substitutes_for_a_lost_member() {
     let mut world = with_a_joiner_that_lacks_a_block();
     world.crash(1);
     let h = world.attach();
@@ -62,7 +62,7 @@ fn who_was_ejected_and_is_back_stands_in_for_a_member_that_is_lost() {
 }
 
 #[test]
-fn a_stale_device_is_taken_in_to_stand_in() {
+fn stale_device_joins_as_substitute() {
     let mut world = with_a_joiner_that_lacks_a_block();
     world.crash(2);
     // Its joining ends, as it is away.
@@ -83,7 +83,7 @@ fn a_stale_device_is_taken_in_to_stand_in() {
 
 /// What a joiner gets while the base may rise can never undo what a late member brings.
 #[test]
-fn a_member_that_comes_late_is_compared_though_another_stands_in_for_it() {
+fn late_member_is_compared_even_if_it_has_a_substitute() {
     let mut world = with_a_joiner_that_lacks_a_block();
     // A write that nobody is told of is on member 1 alone.
     world.connect(0, 1);
@@ -111,7 +111,7 @@ fn a_member_that_comes_late_is_compared_though_another_stands_in_for_it() {
 /// The other way round: who stands in has something that nobody was told of, which has to give way. Once it does, who
 /// is missing has no say any more, and is made equal as a joiner.
 #[test]
-fn what_nobody_was_told_of_gives_way_on_who_stands_in() {
+fn unacknowledged_write_on_substitute_is_overwritten() {
     let mut world = with_a_joiner();
     // A write that nobody is told of reaches members 1 and 2.
     world.disconnect(0, 0);
@@ -147,7 +147,7 @@ fn what_nobody_was_told_of_gives_way_on_who_stands_in() {
 /// The device that was to stand in is lost when the missing member is ignored already, and that member comes back. This
 /// attachment ignores it for good; the next one is served by it.
 #[test]
-fn a_member_that_is_ignored_for_a_lost_stand_in_has_a_say_under_the_next_attachment() {
+fn member_ignored_for_a_lost_substitute_counts_again_in_next_attachment() {
     let mut world = with_a_joiner();
     world.disconnect(0, 0);
     world.submit(0, range(0, 1), true);

@@ -34,7 +34,7 @@ pub(super) fn is_served(world: &World, h: usize) -> bool {
 }
 
 #[test]
-fn without_a_quorum_a_fresh_attachment_waits_and_says_for_whom() {
+fn new_attachment_without_quorum_waits_and_reports_missing_members() {
     let mut world = World::new(1, Faults::default(), tiny());
     let h = world.attach();
     world.connect(h, 0);
@@ -54,7 +54,7 @@ fn without_a_quorum_a_fresh_attachment_waits_and_says_for_whom() {
 }
 
 #[test]
-fn with_one_member_away_a_fresh_attachment_serves_within_half_a_second_and_fills_it_up_when_it_is_back() {
+fn attachment_with_one_member_offline_serves_within_half_a_second_and_resyncs_it_later() {
     let mut world = attached(usual());
     world.submit(0, range(0, 4), true);
     world.run_until("written", |world| world.is_idle(0));
@@ -99,7 +99,7 @@ fn frozen_in_mid_comparison(d: usize) -> (World, usize) {
 }
 
 #[test]
-fn a_member_that_falls_silent_in_mid_comparison_does_not_hold_up_the_others() {
+fn member_unresponsive_mid_comparison_does_not_block_the_others() {
     let (mut world, h) = frozen_in_mid_comparison(2);
     let began = world.now;
     world.submit(h, range(2, 4), true);
@@ -116,7 +116,7 @@ fn a_member_that_falls_silent_in_mid_comparison_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn with_meta_away_a_member_that_falls_silent_in_mid_comparison_is_waited_for() {
+fn member_unresponsive_mid_comparison_is_awaited_while_meta_is_down() {
     let (mut world, h) = frozen_in_mid_comparison(2);
     world.meta.down = true;
     world.submit(h, range(2, 4), true);
@@ -134,7 +134,7 @@ fn with_meta_away_a_member_that_falls_silent_in_mid_comparison_is_waited_for() {
 }
 
 #[test]
-fn with_meta_away_nobody_is_ejected_and_whoever_is_there_in_full_is_served() {
+fn meta_outage_ejects_nobody_and_complete_groups_are_served() {
     let mut world = World::new(1, Faults::default(), usual());
     let h = world.attach();
     world.meta.down = true;
@@ -156,7 +156,7 @@ fn with_meta_away_nobody_is_ejected_and_whoever_is_there_in_full_is_served() {
 }
 
 #[test]
-fn a_write_that_nobody_was_told_of_gives_way_when_its_member_joins_again() {
+fn unacknowledged_write_is_overwritten_when_its_member_rejoins() {
     let mut world = attached(usual());
     world.submit(0, range(0, 1), true);
     world.run_until("written", |world| world.is_idle(0));
@@ -216,7 +216,7 @@ pub(super) fn who_was_ejected_has_no_say_for_the_next_holder(limits: Replication
 }
 
 #[test]
-fn who_was_ejected_has_no_say() {
+fn ejected_member_is_ignored_in_comparison() {
     who_was_ejected_has_no_say_for_the_next_holder(usual());
 }
 
@@ -243,7 +243,7 @@ pub(super) fn who_is_lost_stays_in_sync_until_the_others_have_what_it_had(limits
 }
 
 #[test]
-fn who_is_lost_stays_in_sync_until_the_others_are_repaired() {
+fn lost_member_stays_in_sync_until_the_others_are_repaired() {
     who_is_lost_stays_in_sync_until_the_others_have_what_it_had(usual());
 }
 
@@ -272,12 +272,12 @@ pub(super) fn a_holder_that_is_cut_off_from_a_quorum_reads_nothing_stale(limits:
 }
 
 #[test]
-fn a_holder_that_is_cut_off_from_a_quorum_reads_nothing() {
+fn holder_partitioned_from_quorum_cannot_read() {
     a_holder_that_is_cut_off_from_a_quorum_reads_nothing_stale(usual());
 }
 
 #[test]
-fn a_member_that_stays_away_is_ejected_while_writes_go_on() {
+fn offline_member_is_ejected_while_writes_continue() {
     let mut world = attached(usual());
     world.crash(2);
     for block in 0..40 {
@@ -299,7 +299,7 @@ fn a_member_that_stays_away_is_ejected_while_writes_go_on() {
 }
 
 #[test]
-fn with_one_member_lost_no_write_waits_and_it_catches_up_when_it_is_back() {
+fn losing_one_member_blocks_no_write_and_it_catches_up_on_return() {
     for limits in [tiny(), ReplicationLimits::DEFAULT] {
         let mut world = attached(limits);
         world.crash(2);
@@ -324,7 +324,7 @@ fn with_one_member_lost_no_write_waits_and_it_catches_up_when_it_is_back() {
 }
 
 #[test]
-fn a_read_by_grant_asks_one_member_and_one_without_grants_asks_a_second() {
+fn read_queries_one_member_with_grant_and_two_without() {
     let mut world = attached(ReplicationLimits::DEFAULT);
     world.submit(0, range(0, 1), true);
     world.run_until("written", |world| world.is_idle(0));
@@ -338,7 +338,7 @@ fn a_read_by_grant_asks_one_member_and_one_without_grants_asks_a_second() {
 }
 
 #[test]
-fn with_two_members_cut_off_a_read_waits_until_a_second_vouches() {
+fn read_with_two_members_partitioned_waits_for_a_second_confirmation() {
     let mut world = attached(ReplicationLimits::DEFAULT);
     world.disconnect(0, 1);
     world.disconnect(0, 2);
@@ -386,7 +386,7 @@ pub(super) fn with_a_joiner() -> World {
 }
 
 #[test]
-fn what_a_member_answered_before_it_left_counts_for_nothing_when_it_joins_again() {
+fn responses_from_before_ejection_are_ignored_after_rejoin() {
     let mut world = attached(usual());
     world.submit(0, range(0, 1), true);
     // Member 2 does both writes, and says so late. Of the second, member 1 says nothing either.
@@ -428,7 +428,7 @@ fn what_a_member_answered_before_it_left_counts_for_nothing_when_it_joins_again(
 }
 
 #[test]
-fn a_write_under_way_when_a_member_joins_goes_to_it_as_well() {
+fn in_flight_write_also_goes_to_a_joining_member() {
     let mut world = attached(usual());
     world.crash(2);
     let is_out = |world: &World| world.meta.configs.iter().all(|config| config.in_sync.len() == 2);
@@ -483,7 +483,7 @@ fn the_newest_copy_of_a_lost_block_is_not_overwritten_when_its_member_joins_agai
 }
 
 #[test]
-fn a_change_that_a_newer_holder_has_made_is_not_taken_for_ones_own() {
+fn config_change_by_newer_holder_is_not_mistaken_for_own() {
     let mut world = attached(usual());
     world.crash(2);
     let wanted = |world: &World| world.status(0).iter().any(|group| group.changing);
@@ -526,7 +526,7 @@ fn equal_by_few_replicas(world: &World) {
 }
 
 #[test]
-fn a_chunk_discarded_while_a_member_was_away_is_caught_up_with_as_one_hole() {
+fn chunk_discarded_during_member_outage_is_resynced_as_one_hole() {
     for limits in [tiny(), usual()] {
         let mut world = attached(limits);
         world.submit(0, range(0, 4), true);
@@ -562,7 +562,7 @@ fn members_that_differ_by_a_discarded_chunk_are_repaired_by_one_hole_before_they
 }
 
 #[test]
-fn a_discard_of_a_chunk_that_nobody_was_told_of_gives_way_as_a_hole_when_its_member_joins_again() {
+fn unacknowledged_chunk_discard_is_resynced_as_a_hole_when_its_member_rejoins() {
     for limits in [tiny(), usual()] {
         let mut world = attached(limits);
         world.submit(0, range(0, 2), true);
@@ -592,7 +592,7 @@ fn a_discard_of_a_chunk_that_nobody_was_told_of_gives_way_as_a_hole_when_its_mem
 /// A member is lost, and nobody knows yet, when another one has been away for long enough to be ejected. With `I` made
 /// of the lost one and the last nobody could serve the group, though the one that was away comes back.
 #[test]
-fn nobody_is_ejected_while_those_that_would_be_left_do_not_answer() {
+fn no_ejection_while_remaining_members_are_unresponsive() {
     let mut world = attached(usual());
     world.submit(0, range(0, 4), true);
     world.run_until("written", |world| world.is_idle(0));
@@ -622,7 +622,7 @@ fn nobody_is_ejected_while_those_that_would_be_left_do_not_answer() {
 }
 
 #[test]
-fn an_attachment_wants_another_one_in_time_and_refuses_writes_when_its_numbers_end() {
+fn attachment_requests_renewal_early_and_refuses_writes_when_write_numbers_run_out() {
     let limits = ReplicationLimits {
         renew_after: 3,
         writes_max: 5,
@@ -643,7 +643,7 @@ fn an_attachment_wants_another_one_in_time_and_refuses_writes_when_its_numbers_e
 }
 
 #[test]
-fn a_member_that_is_behind_and_refuses_all_its_writes_catches_up() {
+fn lagging_member_that_refuses_all_writes_catches_up() {
     let mut world = attached(tiny());
     world.frozen = Some(2);
     for block in 0..6 {

@@ -41,7 +41,7 @@ fn reads_as_written(world: &mut World, h: usize) {
 }
 
 #[test]
-fn who_takes_over_is_told_of_what_is_new_only() {
+fn takeover_lists_only_changes_above_the_watermark() {
     let mut world = settled();
     let (h, listed) = take_over(&mut world);
     assert!(listed.iter().all(|blocks| *blocks <= 4), "{listed:?} of 32 blocks");
@@ -49,7 +49,7 @@ fn who_takes_over_is_told_of_what_is_new_only() {
 }
 
 #[test]
-fn a_write_that_a_member_has_missed_reaches_it_though_little_is_compared() {
+fn missed_write_is_repaired_despite_incremental_comparison() {
     let mut world = settled();
     world.disconnect(0, 2);
     world.submit(0, range(7, 2), true);
@@ -62,7 +62,7 @@ fn a_write_that_a_member_has_missed_reaches_it_though_little_is_compared() {
 }
 
 #[test]
-fn after_a_device_was_started_again_everything_is_compared() {
+fn device_restart_forces_full_comparison() {
     let mut world = settled();
     world.crash(1);
     world.restart(1);
@@ -72,7 +72,7 @@ fn after_a_device_was_started_again_everything_is_compared() {
 }
 
 #[test]
-fn old_damage_is_listed_and_repaired_and_what_others_have_is_not_lost() {
+fn old_damage_is_listed_and_repaired_from_other_members() {
     let mut world = settled();
     world.rot(1, 9);
     let (h, _) = take_over(&mut world);
@@ -85,7 +85,7 @@ fn old_damage_is_listed_and_repaired_and_what_others_have_is_not_lost() {
 }
 
 #[test]
-fn a_block_that_all_have_lost_is_still_lost_to_the_next_holder() {
+fn block_lost_on_all_members_stays_lost_for_next_holder() {
     let mut world = settled();
     (0..3).for_each(|d| world.rot(d, 9));
     world.may_be_lost = true;
@@ -96,7 +96,7 @@ fn a_block_that_all_have_lost_is_still_lost_to_the_next_holder() {
 }
 
 #[test]
-fn who_has_forgotten_all_is_not_told_again_that_it_has_all() {
+fn member_that_lost_its_data_does_not_get_the_old_watermark() {
     let mut world = settled();
     world.submit(0, range(7, 1), true);
     world.crash(2);
@@ -183,12 +183,12 @@ fn a_joining_member_keeps_its_own_watermark(limits: ReplicationLimits) {
 }
 
 #[test]
-fn catching_up_costs_what_was_missed() {
+fn catch_up_cost_is_proportional_to_missed_writes() {
     a_member_that_returns_lists_what_is_new(usual());
 }
 
 #[test]
-fn a_watermark_from_before_a_flattening_does_not_count() {
+fn watermark_from_before_flatten_is_ignored() {
     a_member_that_has_missed_a_flattening_lists_all(usual());
 }
 
@@ -221,7 +221,7 @@ fn after_a_release_nothing_is_left_to_compare() {
 
 #[cfg(feature = "canary")]
 #[test]
-fn each_planted_bug_is_found() {
+fn planted_watermark_bugs_are_detected() {
     use crate::planted::Planted;
 
     let stories: [(fn(ReplicationLimits), Planted); 3] = [

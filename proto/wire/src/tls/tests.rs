@@ -101,7 +101,7 @@ proptest! {
 }
 
 #[test]
-fn a_full_socket_bounds_what_is_encrypted_and_a_discard_leaves_nothing() {
+fn full_socket_bounds_ciphertext_and_discard_clears_it() {
     let (mut client, _server) = connect();
     let total = 4 * SEALED_BYTES_MAX;
     client.plain.push(vec![7; total].into());

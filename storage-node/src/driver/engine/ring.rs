@@ -536,7 +536,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_that_stop_anywhere_go_on_from_there() {
+    fn short_writes_resume_at_any_offset() {
         let piece = |length| Bytes::from(vec![0; length]);
         let mut pieces = vec![piece(3), piece(4), piece(5)];
         advance(&mut pieces, 5);

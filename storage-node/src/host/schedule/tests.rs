@@ -226,7 +226,7 @@ fn small_replicas_get_their_share_beside_small_writes() {
 }
 
 #[test]
-fn copies_get_what_guests_leave() {
+fn copies_use_bandwidth_that_guests_leave_idle() {
     let alone = Rig::new().add_copies().run(1000).served();
     let mut rig = Rig::new();
     rig.add(Class::Guest, 1, 64).add_copies().run(500);
@@ -237,7 +237,7 @@ fn copies_get_what_guests_leave() {
 }
 
 #[test]
-fn a_lone_guest_is_never_held_back_however_noisy_the_disk_is() {
+fn single_guest_is_never_throttled_by_disk_latency_noise() {
     for (blocks, depth) in [(1, 64), (1, 500), (256, 8)] {
         let mut rig = Rig::new();
         // Its own quiet start gives a baseline that the load then misses by far.
@@ -255,7 +255,7 @@ fn a_lone_guest_is_never_held_back_however_noisy_the_disk_is() {
 }
 
 #[test]
-fn loud_guests_are_held_back_only_if_they_are_unequal() {
+fn heavy_guests_are_throttled_only_if_unequal() {
     assert!(
         !Rig::new()
             .add(Class::Guest, 16, 64)
@@ -274,7 +274,7 @@ fn loud_guests_are_held_back_only_if_they_are_unequal() {
 }
 
 #[test]
-fn a_quiet_guest_waits_little_beside_a_heavy_writer_who_then_gets_its_depth_back() {
+fn light_guest_has_low_latency_beside_heavy_writer_whose_depth_then_recovers() {
     let mut rig = Rig::new();
     let alone = rig.add(Class::Guest, 16, 250).run(1000).served();
     rig.add(Class::Guest, 1, 1).run(100);
@@ -292,7 +292,7 @@ fn a_quiet_guest_waits_little_beside_a_heavy_writer_who_then_gets_its_depth_back
 }
 
 #[test]
-fn depth_does_not_fall_for_a_latency_that_the_flush_causes() {
+fn flush_latency_does_not_reduce_queue_depth() {
     let flush = Duration::from_millis(2);
     let is_throttled = |known_stall: Duration| {
         let mut rig = Rig::new();
@@ -306,7 +306,7 @@ fn depth_does_not_fall_for_a_latency_that_the_flush_causes() {
 }
 
 #[test]
-fn a_blocked_queue_is_passed_over_and_keeps_its_order() {
+fn blocked_queue_is_skipped_and_keeps_its_order() {
     let mut scheduler = Scheduler::new(Time::ZERO, &HostLimits::default());
     let key = |sender: usize| (VolumeId(sender as u64), Class::Guest);
     for (sender, blocks) in [(0, 1), (0, 2), (0, 16_384), (1, 4), (1, 5)] {
@@ -330,7 +330,7 @@ fn a_blocked_queue_is_passed_over_and_keeps_its_order() {
 }
 
 #[test]
-fn lists_leave_a_quiet_guest_most_of_its_rate_and_take_all_that_is_idle() {
+fn listings_leave_a_light_guest_most_of_its_rate_and_use_idle_capacity() {
     let served = |rig: &mut Rig, sender: usize| rig.run(1000).senders[sender].served;
     let guest_alone = served(Rig::new().add(Class::Guest, 1, 4), 0);
     let lists_alone = served(Rig::new().add(Class::Repair, LIST, 4), 0);
@@ -343,7 +343,7 @@ fn lists_leave_a_quiet_guest_most_of_its_rate_and_take_all_that_is_idle() {
 }
 
 #[test]
-fn weights_share_the_cost_whatever_the_sizes_and_depths_are() {
+fn weights_divide_device_time_regardless_of_request_size_and_depth() {
     for (weights, blocks, depth) in [
         ([300, 100], 1, 128),
         ([1000, 1], 1, 400),
@@ -365,7 +365,7 @@ fn weights_share_the_cost_whatever_the_sizes_and_depths_are() {
 }
 
 #[test]
-fn a_floor_is_kept_and_neither_large_requests_nor_seals_stretch_it() {
+fn iops_floor_is_met_and_not_stretched_by_large_requests_or_seals() {
     for blocks in [1, 256] {
         let mut rig = Rig::new();
         rig.add(Class::Guest, 16, 128).share(0, 1000).add_copies();
@@ -380,7 +380,7 @@ fn a_floor_is_kept_and_neither_large_requests_nor_seals_stretch_it() {
 }
 
 #[test]
-fn the_depth_falls_for_a_guest_that_misses_its_floor_and_only_while_it_is_there() {
+fn queue_depth_drops_only_while_a_guest_misses_its_floor() {
     let mut rig = Rig::new();
     rig.add(Class::Guest, 16, 128).add(Class::Guest, 1, 1);
     let iops = |rig: &mut Rig| rig.run(2000).run(1000).senders[1].served / Medium::Flash.cost(1);
@@ -394,7 +394,7 @@ fn the_depth_falls_for_a_guest_that_misses_its_floor_and_only_while_it_is_there(
 }
 
 #[test]
-fn where_copies_stall_a_quiet_guest_they_get_a_quarter_of_the_time_until_it_leaves() {
+fn copies_that_stall_a_light_guest_get_a_quarter_of_the_time_until_it_leaves() {
     let served = |stalls: bool| {
         let mut rig = Rig::new();
         rig.scheduler.set_copies_stall_guests(stalls);

@@ -81,7 +81,7 @@ fn a_capability_serves_only_the_key_that_it_names() {
 }
 
 #[test]
-fn a_node_only_reads_with_the_capability_of_another_key() {
+fn node_with_capability_of_another_key_can_only_read() {
     let mut world = World::new();
     let holds = world.take(1);
     let (node, _) = greet(&mut world, OTHER_KEY, true, true);
@@ -99,7 +99,7 @@ fn a_node_only_reads_with_the_capability_of_another_key() {
 }
 
 #[test]
-fn nothing_is_written_beyond_the_chunks_until_a_larger_capability_is_shown() {
+fn write_beyond_granted_chunks_requires_a_larger_capability() {
     let mut world = World::new();
     let conn = world.take(1);
     for (chunks, expected) in [(2, REFUSED), (3, None)] {
@@ -154,7 +154,7 @@ fn a_replaced_root_loses_its_connections_and_its_capabilities() {
 }
 
 #[test]
-fn one_key_takes_neither_all_connections_nor_space_in_other_layers() {
+fn one_key_cannot_exhaust_connections_or_use_space_in_other_layers() {
     let mut world = World::new();
     let (bystander, _) = greet(&mut world, OTHER_KEY, true, true);
     for _ in 0..crate::host::limits::CONNECTIONS_PER_KEY_MAX + 3 {
@@ -173,7 +173,7 @@ fn one_key_takes_neither_all_connections_nor_space_in_other_layers() {
 }
 
 #[test]
-fn a_few_keys_that_fill_a_device_make_room_for_another() {
+fn keys_that_fill_all_connection_slots_make_room_for_another_key() {
     let connections = 2 * crate::host::limits::CONNECTIONS_PER_KEY_KEPT;
     let mut world = World::new();
     world.host.config.limits.connections = connections;

@@ -120,7 +120,7 @@ fn run_pass(world: &mut World, blocks: u64, mut done: u64) -> f64 {
 }
 
 #[test]
-fn a_pass_keeps_to_its_rate_and_the_next_begins_after_the_interval() {
+fn scrub_obeys_rate_and_repeats_after_interval() {
     let mut world = world(background(RATE, 0), ScrubState::default());
     let (waited, _) = wait_for(&mut world, DAY, scrub).expect("the first pass begins");
     assert!(waited >= SCRUB_START_DELAY && waited < SCRUB_START_DELAY + Duration::from_secs(1));
@@ -139,7 +139,7 @@ fn a_pass_keeps_to_its_rate_and_the_next_begins_after_the_interval() {
 }
 
 #[test]
-fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not() {
+fn scrub_paces_itself_to_its_interval_or_reports_overdue() {
     let pass = |highest: u64, data_blocks: u64, interval_s: u64| {
         let config = BackgroundConfig {
             scrub_interval: Duration::from_secs(interval_s),
@@ -172,7 +172,7 @@ fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not()
 }
 
 #[test]
-fn how_far_a_pass_is_is_kept_now_and_then_and_at_its_end() {
+fn scrub_progress_is_persisted_periodically_and_at_the_end() {
     let mut world = world(background(RATE, 0), ScrubState::default());
     let mut saves = 0;
     let blocks = 3 * SCRUB_SAVE_BLOCKS;
@@ -196,7 +196,7 @@ fn how_far_a_pass_is_is_kept_now_and_then_and_at_its_end() {
 }
 
 #[test]
-fn a_pass_goes_on_where_it_was_after_a_restart() {
+fn scrub_resumes_after_restart() {
     let state = ScrubState {
         pass: 5,
         cursor: Some(cursor(512)),
@@ -217,7 +217,7 @@ fn a_pass_goes_on_where_it_was_after_a_restart() {
 }
 
 #[test]
-fn the_interval_is_counted_over_restarts_by_the_wall_clock_and_from_the_start_without_one() {
+fn scrub_interval_spans_restarts_by_wall_clock_or_counts_from_startup_without_one() {
     let finished = |begun_s| ScrubState {
         pass: 4,
         finished_pass: 4,
@@ -243,7 +243,7 @@ fn the_interval_is_counted_over_restarts_by_the_wall_clock_and_from_the_start_wi
 }
 
 #[test]
-fn a_device_without_rates_does_nothing_until_it_is_told_to() {
+fn background_work_without_rates_runs_only_on_request() {
     let mut world = world(background(0, 0), ScrubState::default());
     assert_eq!(world.host.poll_timeout(), None);
     world.event(HostEvent::Scrub);
@@ -256,7 +256,7 @@ fn a_device_without_rates_does_nothing_until_it_is_told_to() {
 
 /// A pass was asked for, and the device was started again before its end.
 #[test]
-fn without_a_rate_a_pass_that_was_cut_off_goes_on_when_it_is_asked_for_again() {
+fn interrupted_manual_scrub_resumes_when_requested_again() {
     let state = ScrubState {
         pass: 5,
         cursor: Some(cursor(512)),
@@ -276,7 +276,7 @@ fn without_a_rate_a_pass_that_was_cut_off_goes_on_when_it_is_asked_for_again() {
 }
 
 #[test]
-fn guests_come_before_the_scrub_when_the_store_has_no_room_for_all() {
+fn guests_take_priority_over_scrub_when_store_is_saturated() {
     let mut config = HostConfig {
         background: background(1 << 40, 0),
         ..config()
@@ -313,7 +313,7 @@ fn guests_come_before_the_scrub_when_the_store_has_no_room_for_all() {
 }
 
 #[test]
-fn compaction_waits_for_quiet_goes_round_and_keeps_to_its_rate() {
+fn compaction_waits_for_idle_wraps_around_and_obeys_rate() {
     let mut world = world(background(0, 8 << 20), ScrubState::default());
     let peer = world.take(1);
     let (waited, _) = wait_for(&mut world, DAY, compact).expect("it begins");
@@ -350,7 +350,7 @@ fn compaction_waits_for_quiet_goes_round_and_keeps_to_its_rate() {
 }
 
 #[test]
-fn regions_are_cleared_beside_busy_guests_as_fast_as_they_write_and_at_the_full_rate_without_them() {
+fn region_clearing_matches_guest_write_rate_and_runs_at_full_rate_when_idle() {
     let mut world = world(background(0, 8 << 20), ScrubState::default());
     let peer = world.take(1);
     // Steps of 100 blocks in ten seconds, beside so many requests and written blocks in each tenth of a second.
@@ -380,7 +380,7 @@ fn regions_are_cleared_beside_busy_guests_as_fast_as_they_write_and_at_the_full_
 }
 
 #[test]
-fn a_round_that_comes_back_to_the_start_goes_on() {
+fn compaction_continues_after_wrapping_around() {
     let mut world = world(background(0, 8 << 20), ScrubState::default());
     let (_, (mut ticket, _)) = wait_for(&mut world, DAY, compact).expect("the first round begins");
     // Nothing was moved yet: room is being made.
@@ -399,7 +399,7 @@ fn a_round_that_comes_back_to_the_start_goes_on() {
 }
 
 #[test]
-fn compaction_rests_when_there_is_no_space_and_stops_when_the_device_fails() {
+fn compaction_pauses_without_space_and_stops_on_device_failure() {
     let mut world = world(background(0, 8 << 20), ScrubState::default());
     let (_, (ticket, _)) = wait_for(&mut world, DAY, compact).expect("it begins");
     world.store_answers(ticket, moved(0, Some(cursor(256)), true));
@@ -441,7 +441,7 @@ fn damage_is_listed_and_counted() {
 }
 
 #[test]
-fn a_step_that_fails_is_tried_again_later() {
+fn failed_background_step_is_retried_later() {
     let mut world = world(background(RATE, 0), ScrubState::default());
     world.event(HostEvent::Scrub);
     let (ticket, _) = scrub(&world).expect("it begins");

@@ -80,7 +80,7 @@ fn ends(world: &mut World, moved: u32) {
 }
 
 #[test]
-fn what_large_reads_have_found_scattered_is_moved_together_a_few_at_a_time() {
+fn fragmented_ranges_found_by_large_reads_are_compacted_a_few_at_a_time() {
     let mut world = world(1);
     let guest = world.take(1);
     reads(&mut world, guest, 256, 200);
@@ -105,7 +105,7 @@ fn what_large_reads_have_found_scattered_is_moved_together_a_few_at_a_time() {
 }
 
 #[test]
-fn what_is_read_once_is_not_moved_nor_what_was_moved_when_it_is_read_once_more() {
+fn read_compaction_skips_ranges_read_once_or_already_moved() {
     let mut world = world(1);
     let guest = world.take(1);
     for _ in 0..2 {
@@ -117,7 +117,7 @@ fn what_is_read_once_is_not_moved_nor_what_was_moved_when_it_is_read_once_more()
 }
 
 #[test]
-fn neither_small_reads_nor_those_in_few_pieces_move_anything() {
+fn small_or_barely_fragmented_reads_trigger_no_compaction() {
     let mut world = world(1);
     let guest = world.take(1);
     for (blocks, pieces) in [(1, 1), (8, 8), (31, 31), (32, 4), (256, 1), (256, 32)] {
@@ -129,7 +129,7 @@ fn neither_small_reads_nor_those_in_few_pieces_move_anything() {
 }
 
 #[test]
-fn nothing_is_moved_while_a_guest_waits_for_anything_but_large_reads() {
+fn read_compaction_pauses_while_guests_wait_for_other_requests() {
     let mut config = HostConfig {
         background: BackgroundConfig {
             compaction_rate: 1,
@@ -160,7 +160,7 @@ fn nothing_is_moved_while_a_guest_waits_for_anything_but_large_reads() {
 }
 
 #[test]
-fn without_room_it_rests_and_without_a_rate_it_is_off() {
+fn read_compaction_pauses_without_space_and_is_off_without_rate() {
     let mut world = world(1);
     let guest = world.take(1);
     for _ in 0..2 {
@@ -183,7 +183,7 @@ fn without_room_it_rests_and_without_a_rate_it_is_off() {
 }
 
 #[test]
-fn what_another_device_reads_is_left_alone() {
+fn peer_device_reads_trigger_no_compaction() {
     let mut world = world(1);
     let guest = world.take(1);
     for correlation in [77, 78] {
@@ -196,7 +196,7 @@ fn what_another_device_reads_is_left_alone() {
 }
 
 #[test]
-fn compaction_waits_meanwhile() {
+fn background_compaction_waits_during_read_compaction() {
     let mut world = world(8 << 20);
     let guest = world.take(1);
     reads(&mut world, guest, 256, 256);

@@ -19,7 +19,7 @@ fn count_in_store(world: &World, which: impl Fn(&StoreRequest) -> bool) -> usize
 }
 
 #[test]
-fn a_step_passes_the_writes_that_fill_the_store() {
+fn compression_step_bypasses_writes_that_saturate_the_store() {
     let mut config = config();
     config.limits.store_requests = 2;
     let mut world = World::with(config, HeldStore::default());

@@ -24,7 +24,7 @@ fn told(world: &mut World, conn: crate::host::ConnId) -> Option<Damaged> {
 }
 
 #[test]
-fn the_holder_is_told_of_damage_again_and_again_until_there_is_none() {
+fn damage_is_reported_to_holder_repeatedly_until_repaired() {
     let mut world = World::new();
     let conn = world.take(3);
     world.pass(10_000);
@@ -55,7 +55,7 @@ fn the_holder_is_told_of_damage_again_and_again_until_there_is_none() {
 }
 
 #[test]
-fn nobody_is_told_but_who_holds_the_volume_now() {
+fn damage_is_reported_only_to_current_holder() {
     let mut world = World::new();
     let unauthenticated_peer = world.peer();
     let older = world.take(3);
@@ -88,7 +88,7 @@ fn nobody_is_told_but_who_holds_the_volume_now() {
 }
 
 #[test]
-fn who_holds_a_volume_is_who_is_connected_with_its_newest_generation_and_has_not_released_it() {
+fn holder_is_the_connected_unreleased_client_with_newest_generation() {
     let mut world = World::new();
     let _unauthenticated_peer = world.peer();
     assert!(world.host.status().held.is_empty());

@@ -12,7 +12,7 @@ fn is_seal(request: &StoreRequest) -> bool {
 }
 
 #[test]
-fn a_seal_is_answered_when_it_is_durable_and_not_before() {
+fn seal_is_acknowledged_only_when_durable() {
     let mut world = World::new();
     let conn = world.peer();
     assert_eq!(world.ask(conn, seal(1)), None);
@@ -39,7 +39,7 @@ fn a_seal_without_a_valid_capability_is_refused_and_fences_nobody() {
 }
 
 #[test]
-fn a_connection_that_has_shown_no_capability_reaches_nothing() {
+fn connection_without_capability_has_no_access() {
     let mut world = World::new();
     world.take(1);
     let unauthenticated_peer = world.peer();
@@ -54,7 +54,7 @@ fn a_connection_that_has_shown_no_capability_reaches_nothing() {
 }
 
 #[test]
-fn a_capability_to_read_is_none_to_write() {
+fn read_capability_does_not_allow_writes() {
     let mut world = World::new();
     let conn = world.peer();
     let capability =
@@ -105,7 +105,7 @@ fn every_request_of_a_lower_generation_is_refused() {
 }
 
 #[test]
-fn a_seal_waits_until_the_grant_of_the_older_holder_has_run_out() {
+fn seal_waits_for_previous_read_grant_to_expire() {
     let mut world = World::new();
     let old = world.take(1);
     world.pass(400);
@@ -127,7 +127,7 @@ fn a_seal_waits_until_the_grant_of_the_older_holder_has_run_out() {
 }
 
 #[test]
-fn a_release_lets_the_next_holder_in_at_once_also_when_it_waits_already() {
+fn release_admits_next_holder_immediately_even_if_already_waiting() {
     let mut world = World::new();
     let old = world.take(1);
     let new = world.peer();
@@ -139,7 +139,7 @@ fn a_release_lets_the_next_holder_in_at_once_also_when_it_waits_already() {
 }
 
 #[test]
-fn a_connection_that_breaks_without_a_release_still_has_its_grant() {
+fn grant_outlives_a_connection_that_breaks_without_release() {
     let mut world = World::new();
     let old = world.take(1);
     world.event(HostEvent::Disconnected { conn: old });
@@ -152,7 +152,7 @@ fn a_connection_that_breaks_without_a_release_still_has_its_grant() {
 }
 
 #[test]
-fn a_write_that_was_accepted_ends_before_the_next_seal_is_answered() {
+fn accepted_write_completes_before_next_seal_is_acknowledged() {
     let mut world = World::new();
     let old = world.take(1);
     world.send(old, write(1, 1, WriteData::Zero));
@@ -168,7 +168,7 @@ fn a_write_that_was_accepted_ends_before_the_next_seal_is_answered() {
 
 /// The device gives back what an older replica of the group had: that may take minutes.
 #[test]
-fn a_join_that_is_to_be_asked_again_holds_back_no_seal() {
+fn join_awaiting_retry_does_not_block_a_seal() {
     let mut world = World::new();
     let old = world.peer();
     let next = world.peer();
@@ -186,7 +186,7 @@ fn a_join_that_is_to_be_asked_again_holds_back_no_seal() {
 }
 
 #[test]
-fn what_still_waits_for_the_store_when_a_seal_comes_is_refused() {
+fn seal_rejects_requests_still_queued_for_the_store() {
     let mut config = config();
     config.limits.store_requests = 1;
     let mut world = World::with(config, Default::default());
@@ -206,7 +206,7 @@ fn what_still_waits_for_the_store_when_a_seal_comes_is_refused() {
 }
 
 #[test]
-fn a_read_that_is_fenced_while_the_store_is_at_it_returns_nothing() {
+fn read_fenced_in_flight_returns_no_data() {
     let mut world = World::new();
     let old = world.take(1);
     world.send(old, read(1));
@@ -218,7 +218,7 @@ fn a_read_that_is_fenced_while_the_store_is_at_it_returns_nothing() {
 }
 
 #[test]
-fn of_two_seals_that_wait_only_the_higher_one_is_let_in() {
+fn only_higher_of_two_pending_seals_is_admitted() {
     let mut world = World::new();
     world.take(1);
     let second = world.peer();
@@ -252,7 +252,7 @@ fn after_a_restart_a_known_volume_waits_for_a_grant_and_a_new_one_does_not() {
 }
 
 #[test]
-fn a_seal_that_cannot_be_made_durable_is_refused_and_can_be_asked_again() {
+fn seal_that_cannot_be_persisted_is_rejected_and_can_be_retried() {
     let mut world = World::new();
     let conn = world.peer();
     world.send(conn, seal(1));
@@ -265,7 +265,7 @@ fn a_seal_that_cannot_be_made_durable_is_refused_and_can_be_asked_again() {
 }
 
 #[test]
-fn a_device_that_has_failed_answers_no_seal_because_what_was_under_way_may_still_show() {
+fn failed_device_acknowledges_no_seal() {
     let mut world = World::new();
     let old = world.take(1);
     world.send(old, write(1, 1, WriteData::Zero));
@@ -286,7 +286,7 @@ fn a_device_that_has_failed_answers_no_seal_because_what_was_under_way_may_still
 }
 
 #[test]
-fn a_pong_grants_nothing_because_it_does_not_say_for_which_volume() {
+fn pong_carries_no_read_grant() {
     let mut world = World::new();
     let conn = world.take(1);
     world.send(conn, Message::Ping(Empty));
@@ -294,7 +294,7 @@ fn a_pong_grants_nothing_because_it_does_not_say_for_which_volume() {
 }
 
 #[test]
-fn a_connection_holds_a_bounded_number_of_volumes_and_those_that_are_over_make_room() {
+fn volumes_per_connection_are_bounded_and_finished_ones_free_their_slots() {
     let mut config = config();
     config.limits.volumes_per_connection = 1;
     let mut world = World::with(config, Default::default());
@@ -311,7 +311,7 @@ fn a_connection_holds_a_bounded_number_of_volumes_and_those_that_are_over_make_r
 }
 
 #[test]
-fn volumes_that_were_released_make_room_on_a_connection_though_nobody_has_attached_them_since() {
+fn released_volumes_free_connection_slots_without_a_new_attach() {
     let mut config = config();
     config.limits.volumes_per_connection = 1;
     let mut world = World::with(config, Default::default());
@@ -338,7 +338,7 @@ mod canaries {
     }
 
     #[test]
-    fn each_planted_bug_shows() {
+    fn planted_fencing_bugs_are_detected() {
         let mut world = planted(Planted::SealNotDurable);
         let conn = world.peer();
         assert!(matches!(world.ask(conn, seal(1)), Some(Message::Sealed(_))));

@@ -128,7 +128,7 @@ impl World {
 }
 
 #[test]
-fn what_another_device_has_is_read_there_and_written_here_as_a_copy() {
+fn fetch_reads_from_peer_and_writes_a_local_copy() {
     let mut world = World::new();
     let conn = world.take(1);
     let (peer, correlation) = world.fetching(conn);
@@ -162,7 +162,7 @@ fn what_another_device_has_is_read_there_and_written_here_as_a_copy() {
 }
 
 #[test]
-fn an_answer_that_can_not_be_copied_is_not_and_the_holder_is_told() {
+fn invalid_fetch_response_is_not_written_and_is_reported_to_holder() {
     type Spoil = fn(&mut ReadResponse);
     let spoil: [(&str, Spoil); 5] = [
         ("damaged", |answer| {
@@ -192,7 +192,7 @@ fn an_answer_that_can_not_be_copied_is_not_and_the_holder_is_told() {
 }
 
 #[test]
-fn what_the_other_device_refuses_is_told_and_says_nothing_of_the_next() {
+fn peer_refusal_is_reported_and_does_not_affect_next_fetch() {
     let mut world = World::new();
     let conn = world.take(1);
     let (peer, correlation) = world.fetching(conn);
@@ -202,7 +202,7 @@ fn what_the_other_device_refuses_is_told_and_says_nothing_of_the_next() {
 }
 
 #[test]
-fn nothing_is_written_for_a_holder_that_was_fenced_while_it_was_fetched() {
+fn fetch_writes_nothing_for_a_holder_fenced_meanwhile() {
     let mut world = World::new();
     let old = world.take(1);
     let (peer, correlation) = world.fetching(old);
@@ -237,7 +237,7 @@ fn the_planted_bug_writes_for_a_holder_that_was_fenced() {
 }
 
 #[test]
-fn what_was_fetched_for_a_connection_that_is_over_or_that_began_anew_is_not_written() {
+fn fetch_for_a_closed_or_restarted_connection_is_not_written() {
     type Over = fn(&mut World, ConnId);
     let over: [(&str, Over); 3] = [
         ("closed", |world, conn| world.event(HostEvent::Disconnected { conn })),
@@ -260,7 +260,7 @@ fn what_was_fetched_for_a_connection_that_is_over_or_that_began_anew_is_not_writ
 }
 
 #[test]
-fn a_device_that_can_not_be_reached_or_is_another_one_is_named_to_the_holder() {
+fn unreachable_or_wrong_peer_is_reported_to_holder() {
     let mut world = World::new();
     let conn = world.take(1);
     world.send(conn, fetch(1));
@@ -323,7 +323,7 @@ fn a_device_that_can_not_be_reached_or_is_another_one_is_named_to_the_holder() {
 }
 
 #[test]
-fn a_device_that_does_not_answer_holds_no_fetch_for_ever_and_its_late_answer_is_dropped() {
+fn fetch_from_unresponsive_peer_times_out_and_late_response_is_dropped() {
     let mut world = World::new();
     let conn = world.take(1);
     let (peer, correlation) = world.fetching(conn);
@@ -339,7 +339,7 @@ fn a_device_that_does_not_answer_holds_no_fetch_for_ever_and_its_late_answer_is_
 }
 
 #[test]
-fn reads_connections_and_bytes_are_bounded_and_idle_connections_go() {
+fn fetch_resources_are_bounded_and_idle_connections_close() {
     let limits = HostLimits {
         fetches: 5,
         fetches_per_peer: 2,
@@ -435,7 +435,7 @@ fn a_fetch_needs_the_right_to_write_and_the_capability_of_its_holder() {
 }
 
 #[test]
-fn who_reads_for_a_holder_is_not_the_holder() {
+fn peer_reading_on_behalf_of_holder_does_not_become_holder() {
     let mut world = World::new();
     let holds = world.take(1);
     let reads = world.connect();
@@ -466,7 +466,7 @@ fn who_reads_for_a_holder_is_not_the_holder() {
 }
 
 #[test]
-fn nothing_of_a_fetch_without_data_is_missing() {
+fn fetch_of_absent_blocks_is_stored_as_copy_without_data() {
     let mut world = World::new();
     let conn = world.take(1);
     let (peer, correlation) = world.fetching(conn);
@@ -481,7 +481,7 @@ fn nothing_of_a_fetch_without_data_is_missing() {
 }
 
 #[test]
-fn what_was_fetched_under_an_older_table_is_not_written() {
+fn fetch_under_older_view_table_is_not_written() {
     for is_durable in [false, true] {
         let mut world = World::new();
         let conn = world.take(1);

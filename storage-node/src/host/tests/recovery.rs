@@ -69,7 +69,7 @@ impl World {
 }
 
 #[test]
-fn an_old_holder_goes_on_with_what_the_device_has_and_brings_nothing_new() {
+fn holder_from_before_recovery_keeps_existing_state_but_cannot_add_any() {
     let mut world = World::new();
     let conn = world.take(1);
     for message in [describe(9), join_at(0, 9)] {
@@ -103,7 +103,7 @@ fn an_old_holder_goes_on_with_what_the_device_has_and_brings_nothing_new() {
 }
 
 #[test]
-fn a_late_table_of_replaced_servers_is_refused_and_so_is_what_follows_it() {
+fn late_view_table_from_replaced_servers_and_following_requests_are_rejected() {
     let mut world = World::new();
     let conn = world.take(1);
     assert_eq!(world.refusal(conn, join_at(0, 9)), None);
@@ -124,7 +124,7 @@ fn a_late_table_of_replaced_servers_is_refused_and_so_is_what_follows_it() {
 }
 
 #[test]
-fn planted_bugs_take_the_word_of_replaced_servers() {
+fn planted_bugs_trust_replaced_servers() {
     for (planted, message) in [
         (Planted::OldConfigTaken, join_at(0, 2)),
         (Planted::OldCapabilityTaken, seal(2)),
@@ -138,7 +138,7 @@ fn planted_bugs_take_the_word_of_replaced_servers() {
 }
 
 #[test]
-fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
+fn recovery_listing_waits_for_incarnation_and_earlier_join() {
     let mut world = World::new();
     let conn = world.take(1);
     world.send(conn, join_at(0, 2));
@@ -169,7 +169,7 @@ fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
 }
 
 #[test]
-fn the_list_waits_for_a_table_that_waits_for_a_write() {
+fn recovery_listing_waits_for_view_table_blocked_on_a_write() {
     let mut world = World::new();
     let conn = world.take(1);
     world.send(conn, write(1, 1, WriteData::Zero));
@@ -205,7 +205,7 @@ fn only_the_highest_signed_descriptor_of_the_volume_is_kept() {
 }
 
 #[test]
-fn a_card_goes_from_client_to_client_and_outlasts_a_restart_but_not_its_root() {
+fn card_is_passed_between_clients_and_survives_restart_but_not_root_change() {
     let mut world = World::new();
     let holder = world.take(1);
     let forger = world.peer();

@@ -25,7 +25,7 @@ fn held() -> HeldReplica {
 }
 
 #[test]
-fn a_hello_is_answered_with_the_device_s_own() {
+fn hello_gets_the_device_hello_in_response() {
     let mut world = World::new();
     let conn = world.connect();
     let Some(Message::Hello(mine)) = world.ask(conn, Message::Hello(hello())) else {
@@ -63,7 +63,7 @@ fn message_above_the_agreed_version_closes_the_connection() {
 }
 
 #[test]
-fn who_wants_another_cluster_device_or_version_is_told_and_closed() {
+fn hello_with_wrong_cluster_device_or_version_is_rejected_and_closed() {
     let another_incarnation = DeviceId {
         incarnation: Incarnation(5),
         ..DEVICE
@@ -101,7 +101,7 @@ fn who_wants_another_cluster_device_or_version_is_told_and_closed() {
 }
 
 #[test]
-fn nothing_is_answered_before_the_hello() {
+fn no_response_before_hello() {
     let mut world = World::new();
     let conn = world.connect();
     assert_eq!(world.ask(conn, seal(1)), None);
@@ -110,7 +110,7 @@ fn nothing_is_answered_before_the_hello() {
 }
 
 #[test]
-fn who_says_no_hello_or_nothing_any_more_is_closed() {
+fn connection_without_hello_or_traffic_times_out() {
     let mut world = World::new();
     let silent = world.connect();
     let idle = world.peer();
@@ -130,7 +130,7 @@ fn who_says_no_hello_or_nothing_any_more_is_closed() {
 }
 
 #[test]
-fn who_only_occupies_places_keeps_nobody_out() {
+fn idle_connections_cannot_lock_out_clients() {
     let mut config = config();
     (
         config.limits.unauthenticated_peers,
@@ -160,7 +160,7 @@ fn who_only_occupies_places_keeps_nobody_out() {
 }
 
 #[test]
-fn what_a_client_never_sends_closes_the_connection() {
+fn unexpected_message_closes_connection() {
     let mut world = World::new();
     for message in [Message::Pong(Empty), Message::Hello(hello())] {
         let conn = world.peer();
@@ -174,7 +174,7 @@ fn what_a_client_never_sends_closes_the_connection() {
 }
 
 #[test]
-fn only_a_join_makes_a_replica_and_it_says_so_once() {
+fn only_join_creates_a_replica_and_reports_creation_once() {
     let mut world = World::new();
     let conn = world.peer();
     world.send(conn, seal(1));
@@ -205,7 +205,7 @@ fn only_a_join_makes_a_replica_and_it_says_so_once() {
 }
 
 #[test]
-fn a_join_that_waits_for_another_one_is_told_too_that_the_replica_is_new() {
+fn join_queued_behind_another_also_reports_new_replica() {
     let mut world = World::new();
     let first = world.take(1);
     let second = world.peer();
@@ -228,7 +228,7 @@ fn a_join_that_waits_for_another_one_is_told_too_that_the_replica_is_new() {
 }
 
 #[test]
-fn a_join_that_comes_after_the_drop_makes_an_empty_replica_that_meta_is_told_of() {
+fn join_after_drop_creates_empty_replica_and_reports_it_to_meta() {
     let mut world = World::new();
     let conn = world.take(1);
     let replicas = vec![held()];
@@ -256,7 +256,7 @@ fn a_join_that_comes_after_the_drop_makes_an_empty_replica_that_meta_is_told_of(
 }
 
 #[test]
-fn the_stable_watermark_is_told_to_who_joins() {
+fn join_response_carries_stable_watermark() {
     let mut world = World::new();
     let conn = world.take(1);
     let stable = Version::new(holder(1).generation, Seq::new(3).unwrap());
@@ -271,7 +271,7 @@ fn the_stable_watermark_is_told_to_who_joins() {
 }
 
 #[test]
-fn a_release_tells_the_last_watermark_unless_another_holder_has_come() {
+fn release_records_last_watermark_unless_superseded() {
     let stable = Version::new(holder(1).generation, Seq::new(3).unwrap());
     for (is_late, expected) in [(false, stable), (true, Version::ZERO)] {
         let mut world = World::new();
@@ -292,7 +292,7 @@ fn a_release_tells_the_last_watermark_unless_another_holder_has_come() {
 }
 
 #[test]
-fn a_block_that_is_not_what_its_checksum_says_is_not_stored() {
+fn block_with_checksum_mismatch_is_not_stored() {
     let mut world = World::new();
     let conn = world.take(1);
     let bytes = BlockBuf::copied_from(&[1; 2 * BLOCK_BYTES]).freeze();
@@ -335,7 +335,7 @@ fn a_block_that_is_not_what_its_checksum_says_is_not_stored() {
 }
 
 #[test]
-fn too_many_in_flight_are_refused_and_a_flood_is_cut_off() {
+fn excess_requests_in_flight_are_rejected_and_a_flood_is_disconnected() {
     let mut config = config();
     config.limits.requests_in_flight = 4;
     let mut world = World::with(config, Default::default());
@@ -359,7 +359,7 @@ fn too_many_in_flight_are_refused_and_a_flood_is_cut_off() {
 }
 
 #[test]
-fn bytes_in_flight_are_limited_too() {
+fn bytes_in_flight_are_limited() {
     let mut config = config();
     config.limits.request_bytes_in_flight = 3 * BLOCK_BYTES as u64;
     let mut world = World::with(config, Default::default());
@@ -392,7 +392,7 @@ fn a_congested_connection_waits_and_the_others_do_not() {
 /// The link fails for some seconds. The client gives its connection up and makes a new one, while the device still
 /// tries to get answers out on the old one.
 #[test]
-fn a_connection_that_its_holder_has_given_up_holds_nothing_back() {
+fn abandoned_connection_does_not_block_its_replacement() {
     let mut world = World::new();
     let old = world.take(1);
     world.host.set_congested(old, true);
@@ -415,7 +415,7 @@ fn a_connection_that_its_holder_has_given_up_holds_nothing_back() {
 }
 
 #[test]
-fn answers_to_a_connection_that_is_gone_are_dropped() {
+fn responses_to_closed_connection_are_dropped() {
     let mut config = config();
     config.limits.store_requests = 1;
     let mut world = World::with(config, Default::default());
@@ -436,7 +436,7 @@ fn answers_to_a_connection_that_is_gone_are_dropped() {
 /// Meta sees a replica that no configuration names and says to drop it. It becomes a member again, and is filled. Then
 /// what meta said arrives.
 #[test]
-fn a_replica_that_was_named_again_meanwhile_is_not_dropped() {
+fn stale_drop_does_not_remove_a_replica_that_rejoined() {
     let mut world = World::new();
     let conn = world.take(1);
     assert_eq!(world.host.inventory(), [held()]);
@@ -461,7 +461,7 @@ fn a_replica_that_was_named_again_meanwhile_is_not_dropped() {
 /// A device has lost a part of its index, so nobody can compare it, and it was ejected. To be filled again it begins
 /// anew; but only when a later configuration says that it joins, and once.
 #[test]
-fn a_replica_whose_index_is_lost_begins_anew_when_it_joins_again() {
+fn replica_with_lost_index_is_recreated_on_rejoin() {
     let mut world = World::new();
     let conn = world.take(1);
     world.host.store.index_lost = true;

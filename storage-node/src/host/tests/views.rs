@@ -103,7 +103,7 @@ fn with_snapshot() -> (World, ConnId) {
 }
 
 #[test]
-fn the_store_gets_a_new_table_alone_and_in_order() {
+fn view_table_updates_reach_store_exclusively_and_in_order() {
     let (mut world, conn) = with_snapshot();
     for message in [write_head(1, 1), views(1, 2), read(1), views(1, 3), write_head(1, 2)] {
         world.send(conn, message);
@@ -119,7 +119,7 @@ fn the_store_gets_a_new_table_alone_and_in_order() {
 }
 
 #[test]
-fn an_older_table_and_one_from_an_older_connection_are_refused() {
+fn older_view_table_or_table_from_older_connection_is_rejected() {
     let (mut world, old) = with_snapshot();
     assert_eq!(world.outcome(old, views(1, 0)), "OtherTable");
     let new = world.take(1);
@@ -128,7 +128,7 @@ fn an_older_table_and_one_from_an_older_connection_are_refused() {
 }
 
 #[test]
-fn a_higher_seal_waits_for_a_table_and_its_holder_must_send_its_own() {
+fn higher_seal_waits_for_pending_view_table_and_new_holder_must_resend_it() {
     let (mut world, old) = with_snapshot();
     world.send(old, views(1, 2));
     world.send(old, write_head(1, 1));
@@ -147,7 +147,7 @@ fn a_higher_seal_waits_for_a_table_and_its_holder_must_send_its_own() {
 }
 
 #[test]
-fn a_waiting_table_is_not_stored_once_its_holder_is_fenced_or_gone() {
+fn pending_view_table_is_dropped_when_holder_is_fenced_or_gone() {
     for is_gone in [false, true] {
         let (mut world, conn) = with_snapshot();
         for message in [read(1), views(1, 2), read(1)] {
@@ -166,7 +166,7 @@ fn a_waiting_table_is_not_stored_once_its_holder_is_fenced_or_gone() {
 }
 
 #[test]
-fn nothing_is_done_by_the_old_table_after_the_new_one_has_failed() {
+fn old_view_table_is_not_used_after_update_fails() {
     let (mut world, conn) = with_snapshot();
     world.send(conn, views(1, 2));
     world.send(conn, read(1));
@@ -177,7 +177,7 @@ fn nothing_is_done_by_the_old_table_after_the_new_one_has_failed() {
 }
 
 #[test]
-fn lists_and_copies_must_name_the_table_of_the_device() {
+fn lists_and_copies_must_match_the_device_view_table() {
     let (mut world, conn) = with_snapshot();
     let refused = "OtherTable OtherTable OtherTable OtherTable";
     for (number, expected) in [(0, refused), (2, refused), (1, "ReadAnswer Collected Durable")] {
@@ -224,7 +224,7 @@ fn lists_and_copies_must_name_the_table_of_the_device() {
 }
 
 #[test]
-fn a_snapshot_is_read_only_under_its_cut_and_from_a_whole_copy() {
+fn snapshot_read_requires_its_cut_and_a_synced_replica() {
     let (mut world, conn) = with_snapshot();
     let reader = world.peer();
     assert_eq!(world.outcome(reader, read_snapshot(cut())), "ReadAnswer");
@@ -337,7 +337,7 @@ fn a_signed_table_serves_neither_a_later_holder_nor_after_a_later_revision() {
 }
 
 #[test]
-fn a_replica_freezes_itself_only_by_a_digest_that_no_change_has_followed() {
+fn replica_freezes_itself_only_on_an_up_to_date_digest() {
     let mut world = World::new();
     let conn = world.take(1);
     assert_eq!(world.outcome(conn, views_with(1, 1, Version::ZERO)), "Viewed");

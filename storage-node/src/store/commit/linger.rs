@@ -61,7 +61,7 @@ mod tests {
     const COMMIT: Duration = Duration::from_micros(1600);
 
     #[test]
-    fn a_batch_waits_until_as_many_writes_have_come_but_no_longer_than_an_eighth_of_a_commit() {
+    fn batch_lingers_for_expected_writes_at_most_an_eighth_of_commit_time() {
         let mut linger = Linger::default();
         linger.record_commit(Time::ZERO, Duration::from_micros(499), 2);
         assert!(!linger.holds(Time::ZERO, true));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_in_vain_is_rare() {
+    fn unproductive_lingering_is_rare() {
         let mut linger = Linger::default();
         let mut waits = 0;
         for _ in 0..4 * (LINGER_BACKOFF_COMMITS + 1) {

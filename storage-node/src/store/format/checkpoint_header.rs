@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
+    fn checkpoint_header_round_trips_and_detects_bit_flips() {
         let device = DeviceId {
             uuid: DeviceUuid([7; 16]),
             incarnation: Incarnation(2),

@@ -605,7 +605,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn a_directory_comes_back_as_it_was_written(seed in any::<u64>(), leaves in 0..300u32) {
+        fn directory_round_trips(seed in any::<u64>(), leaves in 0..300u32) {
             let index = index(seed, leaves);
             let blocks = blocks(&index);
             let mut found = Index::new(&StoreLimits::tiny());
@@ -632,14 +632,14 @@ mod tests {
         }
 
         #[test]
-        fn no_flipped_bit_passes(at in 0..BLOCK_BYTES, bit in 0..8u8) {
+        fn directory_detects_bit_flips(at in 0..BLOCK_BYTES, bit in 0..8u8) {
             let mut block = blocks(&index(1, 2))[0].to_vec();
             block[at] ^= 1 << bit;
             prop_assert!(decode_block(&block, root(), 0, END).is_err());
         }
 
         #[test]
-        fn nonsense_with_a_right_crc_is_refused_without_panic(at in HEADER_BYTES..BLOCK_BYTES, value in any::<u32>()) {
+        fn valid_crc_garbage_is_rejected_without_panic(at in HEADER_BYTES..BLOCK_BYTES, value in any::<u32>()) {
             let mut block = blocks(&index(1, 2))[0].to_vec();
             let at = at.min(BLOCK_BYTES - 4);
             block[at..at + 4].copy_from_slice(&value.to_le_bytes());
@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_of_another_checkpoint_or_place_is_refused() {
+    fn block_from_another_checkpoint_or_location_is_rejected() {
         let blocks = blocks(&index(1, 200));
         assert!(blocks.len() > 1);
         let refused = |of: RootId, index| decode_block(&blocks[0], of, index, END).is_err();

@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_place_of_a_large_device_passes_for_a_reserved_one_or_changes_the_version() {
+    fn large_device_address_never_aliases_reserved_address_or_version_bits() {
         let version = Version::end_of(Generation::MAX);
         for place in [1 << 32, (1 << 32) - 1, (1 << 35) - 2, DEVICE_BLOCKS_MAX - 1] {
             let mut bytes = Vec::new();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compressed_entry_keeps_its_state_at_any_place() {
+    fn compressed_entry_keeps_its_state_at_any_address() {
         let raw = |bits| Entry::data(Version::from_bits(bits), Checksum(7), SPACE_START);
         assert!(!raw(1 << SHORT_VERSION_BITS).may_compress());
         let raw = raw((1 << SHORT_VERSION_BITS) - 1);

@@ -334,7 +334,7 @@ mod tests {
         }
 
         #[test]
-        fn nonsense_with_a_right_crc_is_refused_or_can_be_used(seed in any::<u64>(), at in 0..300usize, byte in any::<u8>()) {
+        fn valid_crc_garbage_is_rejected_or_usable(seed in any::<u64>(), at in 0..300usize, byte in any::<u8>()) {
             let pages = [seed, !seed].map(|seed| PackedPage::of(&page(seed, 12)).unwrap());
             let mut block = vec![0; BLOCK_BYTES];
             PageBlock::encode_packed(&mut block, 0b101, pages.iter());

@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
+    fn superblock_round_trips_and_detects_bit_flips() {
         let block = superblock(1).encode();
         assert_eq!(Superblock::decode(&block), Ok(superblock(1)));
         for byte in 0..BLOCK_BYTES {
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn any_one_copy_is_enough() {
+    fn any_single_superblock_copy_suffices() {
         let (first, last) = device();
         for keep in 0..3 {
             let mut first = first.clone();
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ours_is_named() {
+    fn foreign_superblock_is_identified() {
         let zero = vec![0; PROBE_BLOCKS as usize * BLOCK_BYTES];
         let last = vec![0; BLOCK_BYTES];
         assert_eq!(probe(&zero, &last, GEOMETRY), Probe::Blank);
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_damaged_unless_it_is_what_belongs_there() {
+    fn unexpected_superblock_copy_counts_as_damaged() {
         let damaged = |block: &[u8]| is_damaged(block, &superblock(1));
         assert!(!damaged(&superblock(1).encode()));
         assert!(damaged(&[0; BLOCK_BYTES]));
@@ -611,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn two_devices_mixed_are_refused() {
+    fn superblock_copies_from_two_devices_are_rejected() {
         let (mut first, last) = device();
         let mut other = superblock(1);
         other.identity.device.uuid = DeviceUuid([9; 16]);

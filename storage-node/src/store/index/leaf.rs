@@ -274,7 +274,7 @@ pub(crate) mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn a_leaf_comes_back_as_it_was_written(seed in any::<u64>()) {
+        fn leaf_round_trips(seed in any::<u64>()) {
             let chunks = chunks(seed);
             let (block, home) = block(&chunks);
             let read = decode_leaf(&block, home, (ChunkKey::MIN, None), END).unwrap();
@@ -285,7 +285,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn no_flipped_bit_passes(seed in any::<u64>(), at in 0..BLOCK_BYTES, bit in 0..8u8) {
+        fn leaf_detects_bit_flips(seed in any::<u64>(), at in 0..BLOCK_BYTES, bit in 0..8u8) {
             let (block, home) = block(&chunks(seed));
             let mut block = block.to_vec();
             block[at] ^= 1 << bit;
@@ -293,7 +293,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn nonsense_with_a_right_crc_is_refused_without_panic(seed in any::<u64>(), at in 0..BLOCK_BYTES - 4, value in any::<u32>()) {
+        fn leaf_rejects_valid_crc_garbage(seed in any::<u64>(), at in 0..BLOCK_BYTES - 4, value in any::<u32>()) {
             let (block, home) = block(&chunks(seed));
             let mut block = block.to_vec();
             block[at..at + 4].copy_from_slice(&value.to_le_bytes());
@@ -305,7 +305,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn homes_that_are_known_later_are_filled_in() {
+    fn leaf_image_fills_in_page_pointers_at_finish() {
         let mut chunk = Chunk::NEVER;
         chunk
             .pages

@@ -143,7 +143,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn it_is_a_map(ops in prop::collection::vec((0..64u8, any::<u64>(), any::<bool>()), 0..200), from in 0..64u8, to in 0..64u8) {
+        fn page_table_behaves_like_a_map(ops in prop::collection::vec((0..64u8, any::<u64>(), any::<bool>()), 0..200), from in 0..64u8, to in 0..64u8) {
             let mut table = PageTable::default();
             let mut model = BTreeMap::new();
             for (number, value, insert) in ops {

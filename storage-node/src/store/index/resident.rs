@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_either_form_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
+    fn both_page_forms_round_trip_and_detect_bit_flips() {
         let mut plain = vec![0; BLOCK_BYTES];
         let mut packed = vec![0; BLOCK_BYTES];
         let pages =
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_one_hole_needs_no_page() {
+    fn uniform_hole_page_is_detected() {
         assert_eq!(uniform(&entries()), None);
         assert_eq!(
             uniform(&ResidentPage::new(UniformHole::NEVER).entries()),

@@ -39,7 +39,7 @@ fn place(rig: &Rig, block: u32) -> DeviceBlock {
 }
 
 #[test]
-fn a_sound_device_is_counted_as_its_store_counts_and_nothing_is_written() {
+fn inspect_matches_store_counts_on_healthy_device_and_writes_nothing() {
     let mut rig = used();
     let space = rig.store.space();
     let writes = rig.device.blocks_written();
@@ -75,7 +75,7 @@ fn a_sound_device_is_counted_as_its_store_counts_and_nothing_is_written() {
 }
 
 #[test]
-fn what_was_cut_off_by_a_power_failure_is_no_damage() {
+fn write_torn_by_power_failure_is_not_reported_as_damage() {
     for seed in 0..cairn_testkit::seeds(10, 40) {
         let mut rig = used();
         rig.prng = Prng::new(seed);
@@ -99,7 +99,7 @@ fn what_was_cut_off_by_a_power_failure_is_no_damage() {
 }
 
 #[test]
-fn a_flipped_bit_of_data_is_found_by_verify_and_named() {
+fn verify_locates_a_flipped_data_bit() {
     let mut rig = used();
     let at = place(&rig, 7);
     rig.device.flip_bit(at, 12_345);
@@ -166,7 +166,7 @@ fn a_block_that_cannot_be_read_does_not_hide_its_neighbours() {
 }
 
 #[test]
-fn every_block_of_metadata_that_rots_is_reported() {
+fn every_corrupt_metadata_block_is_reported() {
     let rig = used();
     // The newest checkpoint, and what it refers to, are found by their kinds of block.
     let mut found = 0;
@@ -187,7 +187,7 @@ fn every_block_of_metadata_that_rots_is_reported() {
 }
 
 #[test]
-fn a_page_of_the_index_that_rots_names_the_blocks_that_are_not_known() {
+fn corrupt_index_page_reports_affected_blocks() {
     let mut rig = used();
     // Everything is in the checkpoint; nothing of the index comes from the log.
     for seq in 300..340 {
@@ -222,7 +222,7 @@ fn a_page_of_the_index_that_rots_names_the_blocks_that_are_not_known() {
 }
 
 #[test]
-fn what_is_no_store_is_said() {
+fn inspect_reports_device_without_a_store() {
     let geometry = DiskGeometry {
         blocks: 1024,
         volatile_cache: true,
@@ -318,7 +318,7 @@ fn a_damaged_copy_of_a_map_page_is_reported_and_the_contents_are_read_from_the_o
 }
 
 #[test]
-fn layers_are_counted_apart() {
+fn layers_are_counted_separately() {
     let mut rig = used();
     let before = rig.store.space().data;
     for (layer, blocks) in [(1, 4), (3, 7)] {
@@ -372,7 +372,7 @@ fn spread() -> Rig {
 }
 
 #[test]
-fn groups_that_share_leaves_are_counted_apart() {
+fn groups_sharing_leaves_are_counted_separately() {
     let mut rig = spread();
     let in_all = rig.store.space().data;
     let inspection = look(&mut rig.device, VERIFY);
@@ -385,7 +385,7 @@ fn groups_that_share_leaves_are_counted_apart() {
 }
 
 #[test]
-fn a_leaf_that_rots_is_reported_once_and_nothing_is_concluded_from_it() {
+fn corrupt_leaf_is_reported_once_without_follow_up_errors() {
     // After a checkpoint the walk finds the damage, not replay.
     let mut rig = spread().reopen(true);
     rig.settle();
@@ -414,7 +414,7 @@ fn a_leaf_that_rots_is_reported_once_and_nothing_is_concluded_from_it() {
 }
 
 #[test]
-fn nothing_that_stands_on_a_device_makes_it_panic() {
+fn inspect_never_panics_on_arbitrary_device_contents() {
     let sound = used().device;
     let blocks = MemoryDevice::geometry(&sound).blocks;
     for seed in 0..cairn_testkit::seeds(15, 60) {

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_go_first_and_the_background_keeps_a_fifth() {
+    fn guests_have_priority_and_background_keeps_a_fifth() {
         let mut gate = Gate::default();
         gate.push(Time::ZERO, Lane::Background, read(1000, 400));
         gate.push(Time::ZERO, Lane::Guest, read(1, 400));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_goes_whole_when_it_is_overdue_or_the_quiet_guest_has_left() {
+    fn remainder_is_submitted_unsliced_when_overdue_or_light_guest_has_left() {
         for (now, window) in [(Time::ZERO + GATE_HOLD_MAX, WINDOW), (Time::ZERO, None)] {
             let mut gate = Gate::default();
             gate.push(Time::ZERO, Lane::Background, read(1, 100));

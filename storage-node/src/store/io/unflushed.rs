@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_covers_what_had_ended_before_it_and_nothing_else() {
+    fn flush_covers_only_previously_completed_writes() {
         let mut unflushed = UnflushedWrites::default();
         assert!(unflushed.is_empty());
         unflushed.write_begun();

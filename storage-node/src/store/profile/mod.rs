@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_latency_times_bandwidth_or_as_long_as_a_flush() {
+    fn window_is_bandwidth_delay_product_or_flush_duration() {
         assert_eq!(windows(transfer(75, 630), transfer(20, 1170), None), [164, 37]);
         assert_eq!(windows(transfer(111, 7700), transfer(70, 8500), Some(1500)), [34, 176]);
     }

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_that_follow_each_other_are_read_together_and_a_bad_one_alone_fails() {
+    fn adjacent_blocks_are_read_together_and_only_the_bad_one_fails() {
         let mut io = Io::default();
         let mut set = ReadSet::new(vec![7, 8, 9, 3, 4]);
         set.send(&mut io, 8);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_could_not_be_read_is_read_again() {
+    fn only_failed_reads_are_retried() {
         let mut io = Io::default();
         let mut set = ReadSet::new(vec![7, 9, 11]);
         set.send(&mut io, 8);

@@ -841,7 +841,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_device_is_given_out_in_order_and_in_full() {
+    fn fresh_device_is_allocated_sequentially_and_completely() {
         let mut allocator = allocator(10_000);
         let mut at = START;
         while let Some(run) = allocator.allocate_run(2048) {
@@ -852,7 +852,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_free_and_as_long_as_wanted_or_as_there_are() {
+    fn allocated_runs_are_free_and_as_long_as_requested_or_available() {
         for seed in 0..20 {
             let mut prng = Prng::new(seed);
             let mut allocator = allocator(prng.between(300, 9000));
@@ -884,7 +884,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_before_is_preferred_unless_it_is_much_shorter() {
+    fn allocator_prefers_previously_written_space_unless_run_is_much_shorter() {
         let mut allocator = allocator(8192);
         allocator.frontier = 2000;
         assert_eq!(allocator.allocate_run(500).map(|run| run.place), Some(START));
@@ -900,7 +900,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_given_out_beyond_the_end_wherever_that_moves() {
+    fn allocator_never_exceeds_the_current_end() {
         for seed in 0..40 {
             let mut prng = Prng::new(seed);
             let blocks = prng.between(200, 3000);
@@ -938,7 +938,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_regions_are_given_out_at_the_very_last() {
+    fn closed_regions_are_allocated_last() {
         for seed in 0..40 {
             let mut prng = Prng::new(seed);
             let blocks = prng.between(200, 3000);
@@ -992,7 +992,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "freed twice")]
-    fn a_block_is_given_back_once() {
+    fn block_can_be_freed_only_once() {
         let mut allocator = allocator(1000);
         let run = allocator.allocate_run(3).expect("all is free");
         allocator.release(run.place);

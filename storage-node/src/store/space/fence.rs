@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_given_back_waits_for_all_reads_before_it_and_for_no_others() {
+    fn freed_blocks_wait_only_for_earlier_reads() {
         let mut reads = ReadFence::default();
         assert_eq!(reads.cut(), reads.oldest(), "nothing is in flight");
         let first = reads.begin();

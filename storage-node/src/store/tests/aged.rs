@@ -57,7 +57,7 @@ fn extents_of_long_writes(rig: &mut Rig, writes: std::ops::Range<u32>) -> f64 {
 }
 
 #[test]
-fn small_writes_leave_long_runs_and_clearing_regions_brings_back_what_long_writes_use_up() {
+fn small_writes_preserve_long_free_runs_and_region_clearing_restores_them() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

@@ -17,7 +17,7 @@ fn read_back(rig: &mut Rig, chunk: u32, start: u32, blocks: u32) -> (Vec<BlockSt
 }
 
 #[test]
-fn what_is_written_is_read_back_also_after_it_is_opened_anew() {
+fn written_data_is_readable_before_and_after_reopen() {
     let mut rig = Rig::new(2048, StoreLimits::tiny(), 1);
     rig.create();
     assert!(matches!(rig.write(0, 3, 5, 1), StoreReply::Durable { .. }));
@@ -67,7 +67,7 @@ fn the_seal_of_a_volume_without_a_replica_can_be_forgotten() {
 }
 
 #[test]
-fn an_older_write_and_a_duplicate_are_answered_and_not_applied() {
+fn stale_and_duplicate_writes_are_acknowledged_but_not_applied() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 4, 5);
@@ -82,7 +82,7 @@ fn an_older_write_and_a_duplicate_are_answered_and_not_applied() {
 }
 
 #[test]
-fn discards_and_zeroes_give_space_back_and_keep_their_versions() {
+fn discards_and_zeroes_free_space_and_keep_their_versions() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 64, 5);
@@ -144,13 +144,13 @@ pub(super) fn discarded_blocks_stay_discarded(limits: StoreLimits) {
 }
 
 #[test]
-fn a_late_write_does_not_bring_back_what_was_discarded() {
+fn late_write_does_not_resurrect_discarded_blocks() {
     discarded_blocks_stay_discarded(StoreLimits::tiny());
 }
 
 /// More index pages than there is memory for are looked at, and none of them has anything to list.
 #[test]
-fn a_listing_that_finds_nothing_for_long_comes_to_its_end() {
+fn long_empty_listing_terminates() {
     let mut rig = Rig::new(4096, StoreLimits::tiny(), 1);
     rig.create();
     for page in 0..64 {

@@ -128,7 +128,7 @@ fn a_block_that_a_deletion_has_freed_is_not_freed_again_by_the_merge() {
 }
 
 #[test]
-fn what_the_changes_of_a_dead_page_hide_is_counted_once() {
+fn blocks_shadowed_by_changes_of_a_dead_page_are_counted_once() {
     let mut rig = buffered_over_snapshot(Planted::Nothing);
     rig.snapshot(2);
     rig.put(5, 1, 2001);
@@ -137,7 +137,7 @@ fn what_the_changes_of_a_dead_page_hide_is_counted_once() {
 }
 
 #[test]
-fn a_rotten_block_loses_the_pages_that_share_it_and_no_others() {
+fn corrupt_block_loses_only_the_pages_it_contains() {
     let mut rig = Rig::new(2048, limits(Planted::Nothing), 1);
     rig.create();
     (0..4).for_each(|page| rig.put(page * 256, 256, 1));
@@ -175,7 +175,7 @@ fn with_buffered_overwrites() -> Rig {
 }
 
 #[test]
-fn a_full_device_gets_back_what_buffered_changes_have_replaced() {
+fn full_device_reclaims_blocks_replaced_by_buffered_changes() {
     let plain = fill(&mut with_pages(16, Planted::Nothing), DeviceBlock(0));
     let mut rig = with_buffered_overwrites();
     let blocks = fill(&mut rig, DeviceBlock(0));

@@ -33,7 +33,7 @@ fn acknowledging_before_the_flush_is_caught() {
 }
 
 #[test]
-fn believing_the_last_batch_unseen_is_caught() {
+fn trusting_last_batch_unverified_is_caught() {
     assert!(caught(1100, &limits(Planted::SkipDataChecksum)));
 }
 
@@ -63,7 +63,7 @@ fn moving_a_block_that_was_written_since_it_was_read_is_caught() {
 }
 
 #[test]
-fn relying_on_what_was_moved_and_not_flushed_is_caught() {
+fn relying_on_unflushed_moves_is_caught() {
     let caught = (0..6).any(|seed| {
         let limits = StoreLimits {
             planted: Planted::FlushNothingElse,
@@ -76,7 +76,7 @@ fn relying_on_what_was_moved_and_not_flushed_is_caught() {
 }
 
 #[test]
-fn a_list_of_recent_changes_that_lies_is_caught() {
+fn incorrect_recent_changes_list_is_caught() {
     for planted in [Planted::RecentKeepsFloor, Planted::RecentTrustsReplicas] {
         let caught = (0..6).any(|seed| catch_unwind(|| super::recent::story(seed, planted)).is_err());
         assert!(caught, "{planted} is not caught");
@@ -142,7 +142,7 @@ fn each_broken_rule_of_buffered_changes_is_caught() {
 }
 
 #[test]
-fn a_page_of_the_map_that_leaves_memory_early_and_a_journal_that_is_cut_short_are_caught() {
+fn early_map_page_eviction_and_truncated_journal_are_caught() {
     for planted in [Planted::MapPageLeavesEarly, Planted::MapJournalCutShort] {
         let limits = || StoreLimits {
             planted,

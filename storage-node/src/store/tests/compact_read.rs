@@ -58,7 +58,7 @@ fn moved(reply: &StoreReply) -> u32 {
 }
 
 #[test]
-fn what_a_read_has_found_scattered_is_in_order_for_the_next_without_being_read_again() {
+fn read_compaction_defragments_without_rereading_data() {
     // The second one lies on two index pages.
     for (start, count) in [(0, 256), (100, 256), (300, 40)] {
         let mut rig = scattered(4096, 1);
@@ -85,7 +85,7 @@ fn what_a_read_has_found_scattered_is_in_order_for_the_next_without_being_read_a
 }
 
 #[test]
-fn what_is_written_after_the_read_stays_whenever_it_comes() {
+fn write_after_the_read_survives_compaction_at_any_timing() {
     // Before the move begins, and after each of its operations.
     for steps in 0..12 {
         let mut rig = scattered(4096, steps);
@@ -113,7 +113,7 @@ fn what_is_written_after_the_read_stays_whenever_it_comes() {
 }
 
 #[test]
-fn several_are_moved_at_a_time_and_each_block_once() {
+fn concurrent_compactions_move_each_block_once() {
     let mut rig = scattered(4096, 3);
     let before = Model::observe(&mut rig).unwrap();
     // The first two are the same, and the third has half of it.
@@ -134,7 +134,7 @@ fn several_are_moved_at_a_time_and_each_block_once() {
 }
 
 #[test]
-fn without_long_runs_of_free_blocks_nothing_happens() {
+fn read_compaction_does_nothing_without_long_free_runs() {
     let mut rig = scattered(560, 1);
     let free = rig.store.space().free;
     let found = read(&mut rig, 0, 256);
@@ -145,7 +145,7 @@ fn without_long_runs_of_free_blocks_nothing_happens() {
 }
 
 #[test]
-fn what_is_no_answer_to_a_read_is_refused() {
+fn compaction_input_that_is_not_a_read_response_is_rejected() {
     let mut rig = scattered(4096, 1);
     let (blocks, mut bytes) = read(&mut rig, 0, 64);
     bytes.pop();
@@ -154,7 +154,7 @@ fn what_is_no_answer_to_a_read_is_refused() {
 }
 
 #[test]
-fn a_replica_that_is_dropped_meanwhile_leaves_nothing_behind() {
+fn replica_dropped_during_read_compaction_leaks_nothing() {
     for steps in 0..8 {
         let mut rig = scattered(4096, steps);
         let found = read(&mut rig, 0, 256);
@@ -175,7 +175,7 @@ fn a_replica_that_is_dropped_meanwhile_leaves_nothing_behind() {
 
 /// Power is cut at every operation, with unflushed writes lost, kept or torn: what is held never changes.
 #[test]
-fn power_cuts_while_it_is_moved_change_nothing() {
+fn power_cuts_during_read_compaction_preserve_contents() {
     let mut rig = scattered(2000, 2);
     let before = Model::observe(&mut rig).unwrap();
     let limits = StoreLimits {

@@ -85,7 +85,7 @@ fn fragmented(rig: &mut Rig) -> Vec<u64> {
 }
 
 #[test]
-fn what_was_overwritten_at_random_is_sequential_again_and_the_same() {
+fn compaction_makes_random_overwrites_sequential_and_preserves_contents() {
     for volatile_cache in [true, false] {
         let mut rig = Rig::on(4096, volatile_cache, StoreLimits::tiny(), 3);
         let seqs = fragmented(&mut rig);
@@ -108,7 +108,7 @@ fn what_was_overwritten_at_random_is_sequential_again_and_the_same() {
 }
 
 #[test]
-fn what_is_sequential_is_passed_by_without_loading_its_index() {
+fn sequential_data_is_skipped_without_loading_its_index() {
     let mut rig = Rig::new(4096, StoreLimits::tiny(), 1);
     rig.create();
     for page in 0..20 {
@@ -144,7 +144,7 @@ fn a_damaged_block_stays_where_it_is_and_is_reported() {
 }
 
 #[test]
-fn on_a_device_without_space_nothing_is_moved_and_it_goes_on() {
+fn compaction_on_full_device_moves_nothing_and_continues() {
     let limits = StoreLimits {
         overwrite_reserve_blocks: 64,
         ..StoreLimits::tiny()
@@ -163,7 +163,7 @@ fn on_a_device_without_space_nothing_is_moved_and_it_goes_on() {
 }
 
 #[test]
-fn a_failed_write_of_a_move_stops_the_store_and_is_answered() {
+fn write_error_during_move_stops_store_and_gets_a_response() {
     let mut rig = Rig::new(4096, StoreLimits::tiny(), 5);
     fragmented(&mut rig);
     let ticket = rig.submit(StoreRequest::Compact {
@@ -271,7 +271,7 @@ pub(super) fn move_run(limits: &StoreLimits, seed: u64, operations: u32, scatter
 }
 
 #[test]
-fn a_replica_that_is_dropped_during_a_move_leaves_nothing_behind() {
+fn replica_dropped_during_move_leaks_nothing() {
     for steps in (0..60).step_by(3) {
         let mut rig = Rig::new(4096, StoreLimits::tiny(), steps);
         fragmented(&mut rig);

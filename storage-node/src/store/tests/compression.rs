@@ -257,7 +257,7 @@ fn half_random_data_takes_half_the_space_also_after_a_restart() {
 }
 
 #[test]
-fn a_program_takes_little_more_than_the_frames_of_its_blocks() {
+fn compressed_executable_takes_little_more_than_its_block_frames() {
     let program = std::fs::read(std::env::current_exe().unwrap()).unwrap();
     let mut volume = Volume::new(16 << 10);
     let mut frame_bytes = 0;
@@ -337,7 +337,7 @@ fn the_devices_thread_decodes_at_most_eight_blocks_of_a_read() {
 }
 
 #[test]
-fn data_that_was_written_at_random_ends_up_in_order() {
+fn compression_makes_randomly_written_data_sequential() {
     let mut volume = Volume::new(16 << 10);
     for number in 0..1024 {
         volume.write(number * 397 % 1024, 1, HALF).unwrap();
@@ -369,7 +369,7 @@ fn garbage_and_wear_stay_bounded_under_random_overwrites() {
 }
 
 #[test]
-fn a_device_takes_more_than_its_capacity_and_then_random_overwrites() {
+fn compressed_device_stores_more_than_raw_capacity_and_accepts_random_overwrites() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -433,7 +433,7 @@ fn random_bytes_fill_the_device_leave_room_for_repairs_and_can_be_discarded() {
 }
 
 #[test]
-fn a_write_stops_waiting_for_a_pass_that_frees_nothing() {
+fn blocked_write_fails_when_compression_frees_nothing() {
     let mut volume = Volume::new(4 << 10);
     let waiting = volume.fill_until_a_write_waits();
     let rig = &mut volume.rig;

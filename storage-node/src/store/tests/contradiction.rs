@@ -57,7 +57,7 @@ fn inspection_finds_a_block_that_two_entries_claim() {
 }
 
 #[test]
-fn a_block_that_two_entries_claim_is_not_given_back_twice() {
+fn doubly_referenced_block_is_not_freed_twice() {
     let mut rig = claimed_twice();
     let StoreReply::Read { blocks, .. } = rig.read(0, 0, 3) else {
         panic!("it can be read")
@@ -86,7 +86,7 @@ fn a_block_that_two_entries_claim_is_not_given_back_twice() {
 }
 
 #[test]
-fn a_batch_that_gives_a_block_back_twice_stops_the_store_and_is_refused_when_it_is_opened() {
+fn double_free_in_batch_stops_store_and_is_rejected_on_open() {
     let mut rig = claimed_twice();
     let tickets = [(0, 100_000), (1, 100_001)].map(|(block, seq)| {
         rig.next_ticket += 1;

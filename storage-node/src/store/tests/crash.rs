@@ -174,14 +174,14 @@ fn small_limits(seed: u64) -> StoreLimits {
 }
 
 #[test]
-fn whatever_power_cut_all_that_was_acknowledged_is_there() {
+fn acknowledged_writes_survive_any_power_cut() {
     for seed in 0..cairn_testkit::seeds(2, 5) {
         crash_run(1100, &small_limits(seed), seed, 100).unwrap();
     }
 }
 
 #[test]
-fn the_same_on_a_device_that_is_full_most_of_the_time() {
+fn acknowledged_writes_survive_power_cuts_on_mostly_full_device() {
     let limits = StoreLimits {
         overwrite_reserve_blocks: 64,
         ..StoreLimits::tiny()

@@ -18,7 +18,7 @@ fn passes(run: &CrashRun) -> CrashTotals {
 }
 
 #[test]
-fn power_cut_at_any_operation_loses_nothing_and_brings_nothing_back() {
+fn power_cut_at_any_operation_loses_and_resurrects_nothing() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -32,7 +32,7 @@ fn power_cut_at_any_operation_loses_nothing_and_brings_nothing_back() {
 }
 
 #[test]
-fn the_same_without_a_volatile_cache() {
+fn power_cuts_are_safe_without_volatile_cache() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -43,7 +43,7 @@ fn the_same_without_a_volatile_cache() {
 }
 
 #[test]
-fn the_same_on_a_device_that_fills_up_and_whose_log_comes_round() {
+fn power_cuts_are_safe_on_filling_device_with_wrapping_log() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -59,7 +59,7 @@ fn the_same_on_a_device_that_fills_up_and_whose_log_comes_round() {
 
 /// The same seed and moment is the same cut, so a failure can be replayed alone.
 #[test]
-fn one_moment_can_be_replayed() {
+fn single_power_cut_can_be_replayed() {
     let all = short(1);
     let one = CrashRun {
         only: Some(40),
@@ -71,7 +71,7 @@ fn one_moment_can_be_replayed() {
 }
 
 #[test]
-fn the_same_with_snapshots_deletions_and_rollbacks() {
+fn power_cuts_are_safe_with_snapshots_deletions_and_rollbacks() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -86,7 +86,7 @@ fn the_same_with_snapshots_deletions_and_rollbacks() {
 }
 
 #[test]
-fn some_cuts_while_a_faulty_codec_compresses_snapshots() {
+fn sampled_power_cuts_are_safe_while_faulty_codec_compresses_snapshots() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -101,7 +101,7 @@ fn some_cuts_while_a_faulty_codec_compresses_snapshots() {
 }
 
 #[test]
-fn some_cuts_while_random_bytes_fill_a_compressed_device() {
+fn sampled_power_cuts_are_safe_while_random_bytes_fill_compressed_device() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

@@ -23,7 +23,7 @@ fn place_of(rig: &Rig, chunk: u32, block: u32, seq: u64) -> DeviceBlock {
 }
 
 #[test]
-fn a_rotten_block_is_reported_and_its_neighbours_are_read() {
+fn corrupt_block_is_reported_and_its_neighbours_stay_readable() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 5, 1);
@@ -44,7 +44,7 @@ fn a_rotten_block_is_reported_and_its_neighbours_are_read() {
 }
 
 #[test]
-fn a_copy_of_the_same_version_mends_what_was_found_damaged_and_nothing_else() {
+fn same_version_copy_repairs_only_known_damage() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 3, 1);
@@ -91,7 +91,7 @@ fn a_copy_of_the_same_version_mends_what_was_found_damaged_and_nothing_else() {
 }
 
 #[test]
-fn a_bad_sector_takes_no_other_block_with_it() {
+fn bad_sector_affects_only_its_own_block() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 6, 1);
@@ -141,7 +141,7 @@ fn a_read_that_fails_once_is_tried_again() {
 }
 
 #[test]
-fn after_a_failed_write_or_flush_nothing_is_acknowledged_until_it_is_opened_anew() {
+fn failed_write_or_flush_stops_acknowledgements_until_reopen() {
     for flush in [false, true] {
         let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
         rig.create();
@@ -181,7 +181,7 @@ fn after_a_failed_write_or_flush_nothing_is_acknowledged_until_it_is_opened_anew
 }
 
 #[test]
-fn rot_in_a_confirmed_batch_is_reported_and_nothing_older_comes_back() {
+fn corruption_in_confirmed_batch_is_reported_without_resurrecting_old_data() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 2, 1);
@@ -293,7 +293,7 @@ fn refusal(device: MemoryDevice, expect: OpenExpectation, geometry: DiskGeometry
 }
 
 #[test]
-fn a_device_that_is_not_the_expected_one_is_refused_with_message() {
+fn unexpected_device_is_rejected_with_message() {
     let geometry = DiskGeometry {
         blocks: 1024,
         volatile_cache: true,
@@ -339,7 +339,7 @@ fn a_device_that_is_not_the_expected_one_is_refused_with_message() {
 }
 
 #[test]
-fn nothing_is_served_before_it_is_open() {
+fn store_serves_nothing_before_it_is_open() {
     let geometry = DiskGeometry {
         blocks: 1024,
         volatile_cache: true,
@@ -351,7 +351,7 @@ fn nothing_is_served_before_it_is_open() {
 }
 
 #[test]
-fn an_index_page_that_can_not_be_read_fails_who_needs_it_and_may_come_back() {
+fn unreadable_index_page_fails_dependent_requests_and_may_recover() {
     let limits = StoreLimits {
         index_memory_max: 1 << 10,
         ..page_by_page()
@@ -415,7 +415,7 @@ fn step_without(rig: &mut Rig, unreadable: &[DeviceBlock]) -> bool {
 }
 
 #[test]
-fn an_index_page_that_can_not_be_read_for_seconds_while_the_log_is_replayed_is_not_lost() {
+fn index_page_briefly_unreadable_during_replay_is_not_lost() {
     let (mut rig, [page, _]) = replay_needs_two_pages();
     let mut waited_for = 0;
     while rig.now < Time::ZERO + Duration::from_secs(3) && step_without(&mut rig, &[page]) {
@@ -441,7 +441,7 @@ fn an_index_page_that_can_not_be_read_for_seconds_while_the_log_is_replayed_is_n
 }
 
 #[test]
-fn an_index_page_that_can_not_be_read_for_good_is_lost_and_named() {
+fn permanently_unreadable_index_page_is_reported_lost() {
     let (mut rig, [page, _]) = replay_needs_two_pages();
     while step_without(&mut rig, &[page]) {}
     assert_eq!(rig.store.state(), StoreState::Open);
@@ -484,7 +484,7 @@ fn an_index_page_that_can_not_be_read_for_good_is_lost_and_named() {
 }
 
 #[test]
-fn two_index_pages_that_can_not_be_read_for_good_are_given_up_after_as_many_tries_as_one() {
+fn two_unreadable_index_pages_take_no_more_retries_than_one() {
     let took = |unreadable: &dyn Fn([DeviceBlock; 2]) -> Vec<DeviceBlock>| {
         let (mut rig, pages) = replay_needs_two_pages();
         let begun = rig.now;
@@ -500,7 +500,7 @@ fn two_index_pages_that_can_not_be_read_for_good_are_given_up_after_as_many_trie
 }
 
 #[test]
-fn blocks_whose_index_page_is_rotten_are_neither_read_nor_written_and_the_others_are() {
+fn corrupt_index_page_blocks_io_only_for_its_own_blocks() {
     let limits = StoreLimits {
         index_memory_max: 1 << 10,
         ..page_by_page()

@@ -65,7 +65,7 @@ fn a_full_device_reads_overwrites_and_discards_and_then_has_space_again() {
 /// A holder dies while a write is under way that the device has refused and another member has taken: until both are
 /// equal nobody is served.
 #[test]
-fn a_full_device_takes_the_copies_that_make_members_equal_and_can_be_overwritten_then() {
+fn full_device_accepts_repair_copies_and_then_overwrites() {
     let limits = StoreLimits {
         overwrite_reserve_blocks: 64,
         ..StoreLimits::tiny()
@@ -272,7 +272,7 @@ fn trimming_a_fresh_tebibyte_takes_no_space_and_little_memory() {
 }
 
 #[test]
-fn index_pages_leave_memory_and_come_back() {
+fn index_pages_are_evicted_and_reloaded() {
     let limits = StoreLimits {
         index_memory_max: 4 << 10,
         ..page_by_page()
@@ -333,7 +333,7 @@ fn zeroes_are_written_ahead_of_the_data_and_never_over_it() {
 
 /// Zeroes take blocks while they are written. On a full device these may be the last ones.
 #[test]
-fn zeroes_leave_alone_what_the_log_and_the_next_checkpoint_need() {
+fn prezeroing_spares_blocks_needed_by_log_and_next_checkpoint() {
     for count in 32..96 {
         let limits = StoreLimits {
             zero_ahead: true,
@@ -365,7 +365,7 @@ fn zeroes_leave_alone_what_the_log_and_the_next_checkpoint_need() {
 
 /// What is free is certain only when recovery has ended: until then the next start may choose the other checkpoint.
 #[test]
-fn no_zeroes_are_written_before_a_device_is_open() {
+fn no_prezeroing_before_device_is_open() {
     let limits = StoreLimits {
         zero_ahead: true,
         ..StoreLimits::tiny()
@@ -393,7 +393,7 @@ fn no_zeroes_are_written_before_a_device_is_open() {
 }
 
 #[test]
-fn small_writes_meet_blocks_that_were_written_before() {
+fn small_writes_land_on_previously_written_blocks() {
     let limits = StoreLimits {
         zero_ahead: true,
         ..StoreLimits::default()

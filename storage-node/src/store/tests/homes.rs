@@ -126,7 +126,7 @@ impl Volume {
 }
 
 #[test]
-fn random_overwrites_keep_the_order_of_a_nearly_full_device() {
+fn random_overwrites_keep_nearly_full_device_sequential() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -148,7 +148,7 @@ fn random_overwrites_keep_the_order_of_a_nearly_full_device() {
 }
 
 #[test]
-fn order_returns_after_a_burst_that_has_filled_the_homes() {
+fn layout_becomes_sequential_again_after_burst_fills_home_locations() {
     // The burst overwrites 63 % of the blocks. With the log in runs of 32 blocks, each page would begin with a fragment
     // of 31 blocks, of which too few remain to be a home.
     let limits = StoreLimits {
@@ -194,14 +194,14 @@ fn blocks_return_when_the_snapshots_that_held_their_homes_are_deleted() {
 }
 
 #[test]
-fn long_writes_make_nothing_due() {
+fn large_writes_schedule_no_homing() {
     let mut volume = Volume::new(8192, 4, limits());
     (0..200).for_each(|write| volume.rig.put(write * 48 % 1008, 16, 2 + u64::from(write)));
     assert!(!volume.rig.store.wants_homing());
 }
 
 #[test]
-fn after_a_restart_compaction_finds_the_strays_and_leaves_them_to_homing() {
+fn compaction_finds_displaced_blocks_after_restart_and_leaves_them_to_homing() {
     let mut volume = Volume::with_strays();
     volume.rig = volume.rig.reopen(true);
     volume.rig.settle();
@@ -212,7 +212,7 @@ fn after_a_restart_compaction_finds_the_strays_and_leaves_them_to_homing() {
 }
 
 #[test]
-fn a_damaged_stray_stays_and_is_reported() {
+fn damaged_displaced_block_stays_and_is_reported() {
     let mut volume = Volume::with_strays();
     let at = volume.rig.find(&content(8, version(2))).unwrap();
     volume.rig.device.flip_bit(at, 5);
@@ -285,7 +285,7 @@ fn a_block_that_is_overwritten_during_a_step_keeps_its_new_content() {
 }
 
 #[test]
-fn a_replica_that_is_dropped_during_a_step_leaves_nothing_behind() {
+fn replica_dropped_during_homing_leaks_nothing() {
     for operations in (0..120).step_by(17) {
         let (mut volume, ticket) = begin_step(operations);
         volume.rig.call(StoreRequest::DropReplica {
@@ -336,7 +336,7 @@ pub(super) fn aged_runs() -> impl Iterator<Item = CrashRun> {
 }
 
 #[test]
-fn aged_crash_runs_return_blocks() {
+fn aged_crash_workloads_exercise_homing() {
     let returned: u64 = aged_runs().map(|run| run.run().unwrap().returned).sum();
     assert!(returned >= 10, "{returned} blocks");
 }

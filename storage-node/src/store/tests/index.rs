@@ -222,7 +222,7 @@ fn a_batch_that_empties_a_leaf_may_write_to_its_range() {
 
 /// The table of the leaves always stays: as large as what the index may take, it would leave nothing to pages.
 #[test]
-fn a_device_with_many_leaves_keeps_pages_in_memory_all_the_same() {
+fn device_with_many_leaves_still_caches_pages() {
     let limits = StoreLimits {
         index_memory_max: 40 << 10,
         leaf_bytes_max: 120,
@@ -337,7 +337,7 @@ fn leaf_blocks(rig: &Rig) -> Vec<DeviceBlock> {
 }
 
 #[test]
-fn a_rotten_leaf_makes_its_chunks_damaged_until_the_replica_is_dropped_and_no_others() {
+fn corrupt_leaf_damages_only_its_chunks_until_replica_is_dropped() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

@@ -55,7 +55,7 @@ fn assert_near_end(store: &Store) {
 }
 
 #[test]
-fn what_is_written_near_the_end_survives_power_cuts() {
+fn data_near_end_of_device_survives_power_cuts() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

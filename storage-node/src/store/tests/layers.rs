@@ -64,7 +64,7 @@ fn two_replicas(blocks: u64) -> Rig {
 }
 
 #[test]
-fn a_dropped_replica_is_gone_at_once_and_its_space_comes_back_in_the_background() {
+fn dropped_replica_disappears_immediately_and_space_is_reclaimed_in_background() {
     let mut rig = two_replicas(2048);
     let loads = rig.store.counters().index_loads;
     let drop = rig.submit(StoreRequest::DropReplica {
@@ -88,7 +88,7 @@ fn a_dropped_replica_is_gone_at_once_and_its_space_comes_back_in_the_background(
 }
 
 #[test]
-fn a_new_replica_is_refused_until_the_space_of_the_old_one_is_given_back_and_has_nothing_of_it() {
+fn new_replica_waits_for_old_space_to_be_freed_and_inherits_no_data() {
     let mut rig = two_replicas(2048);
     rig.submit(StoreRequest::DropReplica {
         group: GROUP,
@@ -120,7 +120,7 @@ fn a_new_replica_is_refused_until_the_space_of_the_old_one_is_given_back_and_has
 }
 
 #[test]
-fn wherever_the_power_fails_what_was_dropped_is_given_back_in_the_end() {
+fn dropped_replica_space_is_reclaimed_after_any_power_cut() {
     let steps = {
         let mut rig = two_replicas(1024);
         rig.submit(StoreRequest::DropReplica {
@@ -219,7 +219,7 @@ fn a_leaf_that_can_not_be_read_holds_up_no_other_drop() {
 }
 
 #[test]
-fn a_floor_raises_tombstones_and_lets_their_pages_go() {
+fn version_floor_raises_tombstones_and_frees_their_pages() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     rig.write(0, 0, 4, 5);

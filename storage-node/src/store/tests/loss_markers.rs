@@ -58,7 +58,7 @@ fn reports_loss(rig: &mut Rig) -> bool {
 }
 
 #[test]
-fn a_loss_is_reported_without_a_read_and_after_restarts() {
+fn lost_block_is_reported_without_a_read_and_after_restarts() {
     for blocks in [SMALL, LARGE] {
         let mut rig = with_markers(blocks, Planted::Nothing);
         assert!(reports_loss(&mut rig));
@@ -73,7 +73,7 @@ fn a_loss_is_reported_without_a_read_and_after_restarts() {
 }
 
 #[test]
-fn the_report_ends_with_the_last_marker() {
+fn loss_report_ends_with_last_marker() {
     let requests = [
         copy_request(0, 256, 1, 5),
         write_request(0, 256, 1, 7),

@@ -144,7 +144,7 @@ fn left(rig: &Rig, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) -> MemoryDevice
 /// the first may become whole. It was never acknowledged, and the recovery that did not believe it had not told anybody
 /// yet.
 #[test]
-fn a_torn_record_that_the_end_of_recovery_has_made_whole_is_a_batch_in_flight_as_before() {
+fn torn_record_completed_by_recovery_write_is_treated_as_in_flight() {
     let mut rig = Rig::new(20_000, StoreLimits::default(), 1);
     rig.create();
     let reply = rig.write(0, 0, 1, 1);

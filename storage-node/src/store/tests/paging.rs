@@ -89,7 +89,7 @@ pub(super) fn churn(limits: StoreLimits, seed: u64) {
 }
 
 #[test]
-fn few_pages_are_in_memory_and_every_block_is_accounted_for() {
+fn free_map_caches_few_pages_and_accounts_for_every_block() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -119,7 +119,7 @@ fn all_free_blocks_are_found_however_few_pages_are_in_memory() {
 }
 
 #[test]
-fn a_checkpoint_writes_no_page_of_the_map_for_a_few_blocks_that_were_given_back() {
+fn checkpoint_writes_no_map_page_for_a_few_freed_blocks() {
     let mut rig = filled(StoreLimits {
         map_pages_resident: 32,
         ..limits()
@@ -153,7 +153,7 @@ fn with_page_away() -> (Rig, MapPointer) {
 }
 
 #[test]
-fn a_damaged_copy_of_a_page_is_found_when_it_is_loaded_and_written_anew() {
+fn damaged_map_page_copy_is_detected_on_load_and_rewritten() {
     let (mut rig, home) = with_page_away();
     rig.device.flip_bit(DeviceBlock(home.places[0]), 77);
     assert_eq!(damage(&mut rig), [DamageKind::MapPage]);
@@ -162,7 +162,7 @@ fn a_damaged_copy_of_a_page_is_found_when_it_is_loaded_and_written_anew() {
 }
 
 #[test]
-fn a_page_that_is_lost_costs_its_free_blocks_and_no_data() {
+fn lost_map_page_loses_its_free_blocks_but_no_data() {
     let (mut rig, home) = with_page_away();
     home.places
         .iter()

@@ -353,7 +353,7 @@ fn difference_but_for(broken: &Broken, expected: &Model, found: &Model) -> Optio
 }
 
 #[test]
-fn the_store_does_what_a_plain_map_does() {
+fn store_matches_reference_model() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -372,7 +372,7 @@ fn the_store_does_what_a_plain_map_does() {
 }
 
 #[test]
-fn a_store_that_compresses_does_what_a_plain_map_does() {
+fn compressing_store_matches_reference_model() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

@@ -166,7 +166,7 @@ pub(super) fn story(seed: u64, planted: Planted) -> u32 {
 }
 
 #[test]
-fn the_list_of_recent_changes_says_what_a_walk_says() {
+fn recent_changes_list_matches_index_walk() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -175,7 +175,7 @@ fn the_list_of_recent_changes_says_what_a_walk_says() {
 }
 
 #[test]
-fn after_a_power_cut_a_list_of_what_is_new_reads_nothing() {
+fn listing_recent_changes_after_power_cut_needs_no_reads() {
     let mut rig = scattered(1000, 1 << 20);
     keep_stable(&mut rig, 990);
     rig.write(3, 16000, 2, 2000);
@@ -189,7 +189,7 @@ fn after_a_power_cut_a_list_of_what_is_new_reads_nothing() {
 }
 
 #[test]
-fn a_checkpoint_writes_only_the_new_end_of_the_list() {
+fn checkpoint_writes_only_tail_of_changes_list() {
     let mut rig = scattered(0, 1 << 20);
     let mut written = Vec::new();
     for (seqs, stable) in [(1..=30_000, 1), (30_001..=30_005, 2)] {
@@ -209,7 +209,7 @@ fn a_checkpoint_writes_only_the_new_end_of_the_list() {
 }
 
 #[test]
-fn a_device_keeps_a_new_watermark_when_it_is_idle_and_when_it_is_closed() {
+fn device_persists_new_watermark_when_idle_and_on_close() {
     let mut rig = scattered(10, 64);
     keep_stable(&mut rig, 5);
     let mut rig = reopened(rig);
@@ -224,7 +224,7 @@ fn a_device_keeps_a_new_watermark_when_it_is_idle_and_when_it_is_closed() {
 }
 
 #[test]
-fn a_busy_device_makes_the_fewer_checkpoints_for_watermarks_the_more_they_cost() {
+fn busy_device_spaces_watermark_checkpoints_by_their_cost() {
     let checkpoints = |stable_checkpoint_blocks| {
         let limits = StoreLimits {
             stable_checkpoint_blocks,
@@ -296,7 +296,7 @@ fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
 }
 
 #[test]
-fn a_rotten_block_of_the_list_costs_a_walk_and_nothing_else() {
+fn corrupt_changes_list_block_falls_back_to_index_walk() {
     let mut rig = scattered(100, 1 << 20);
     keep_stable(&mut rig, 90);
     let blocks = (0..rig.device.geometry().blocks).map(DeviceBlock);
@@ -402,7 +402,7 @@ fn a_walk_leaves_the_pages_of_guests_in_memory() {
 }
 
 #[test]
-fn an_idle_store_gives_memory_back_when_its_share_falls_and_uses_more_when_it_rises() {
+fn idle_store_follows_changes_of_its_memory_share() {
     let mut rig = beyond_the_list(1 << 30);
     let misses = |rig: &mut Rig| {
         let before = rig.store.counters();

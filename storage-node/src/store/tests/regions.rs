@@ -56,7 +56,7 @@ fn scattered(rig: &mut Rig, blocks: u32) {
 }
 
 #[test]
-fn room_is_made_where_free_space_is_scattered() {
+fn region_clearing_consolidates_fragmented_free_space() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -85,7 +85,7 @@ fn room_is_made_where_free_space_is_scattered() {
 /// A block that is known to be damaged is written anew by a copy of the version that is held. If the damage were
 /// forgotten, that copy would be taken for one that is there already.
 #[test]
-fn what_is_known_to_be_damaged_stays_known_while_room_is_made() {
+fn region_clearing_preserves_known_damage() {
     let mut rig = Rig::new(1200, limits(), 2);
     scattered(&mut rig, 512);
     for place in places(&rig, 512).into_iter().step_by(16) {
@@ -108,7 +108,7 @@ fn what_is_known_to_be_damaged_stays_known_while_room_is_made() {
 }
 
 #[test]
-fn a_device_is_not_full_any_earlier_while_room_is_made() {
+fn region_clearing_does_not_make_device_full_earlier() {
     let fill = |moves: u32| {
         let mut rig = Rig::new(1200, limits(), 7);
         scattered(&mut rig, 500);
@@ -149,7 +149,7 @@ fn a_device_is_not_full_any_earlier_while_room_is_made() {
 }
 
 #[test]
-fn what_does_not_pay_is_given_up() {
+fn unprofitable_region_clearing_is_abandoned() {
     // The regions that may be emptied together have no room for a whole window.
     let mut rig = Rig::new(1200, limits(), 3);
     scattered(&mut rig, 600);
@@ -166,7 +166,7 @@ fn what_does_not_pay_is_given_up() {
 /// Power is cut all through a round that makes room, with unflushed writes lost, kept or torn: what is held never
 /// changes.
 #[test]
-fn power_cuts_while_room_is_made_change_nothing() {
+fn power_cuts_during_region_clearing_preserve_contents() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

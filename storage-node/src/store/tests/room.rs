@@ -79,7 +79,7 @@ fn overwrite_some(rig: &mut Rig, blocks: u32, seq: u64, count: u32) {
 }
 
 #[test]
-fn a_file_on_a_full_file_system_is_a_full_device_and_no_dead_one() {
+fn file_on_full_file_system_acts_as_full_device_not_failed_one() {
     for at_a_time in [1, 40, 256] {
         let mut rig = file(1500);
         let blocks = fill(&mut rig, 0, at_a_time);
@@ -108,7 +108,7 @@ fn a_file_on_a_full_file_system_is_a_full_device_and_no_dead_one() {
 
 /// What the log takes ahead may end where the room does: an opening must not take more.
 #[test]
-fn a_full_file_is_opened_with_the_room_that_it_has() {
+fn full_file_opens_within_its_existing_space() {
     for room in 600..612 {
         for run_blocks in [16, 64] {
             let mut rig = Rig::new(BLOCKS, StoreLimits { run_blocks, ..limits() }, room);
@@ -176,7 +176,7 @@ fn a_file_that_is_used_to_its_last_block_is_opened_again() {
 }
 
 #[test]
-fn a_device_without_room_for_its_log_opens_when_there_is_some() {
+fn device_without_log_space_opens_once_space_is_available() {
     let geometry = DiskGeometry {
         blocks: BLOCKS,
         volatile_cache: true,
@@ -195,7 +195,7 @@ fn a_device_without_room_for_its_log_opens_when_there_is_some() {
 }
 
 #[test]
-fn a_file_grows_with_what_is_used_and_not_with_every_start() {
+fn file_grows_with_usage_not_with_each_start() {
     // Few writes are enough for a checkpoint that knows of the zeroes.
     let limits = StoreLimits {
         checkpoint_log_pages: 2,

@@ -303,7 +303,7 @@ fn sweep(mut damage: impl FnMut(&Image, &mut dyn FnMut(String, MemoryDevice))) {
 }
 
 #[test]
-fn a_flipped_bit_in_any_block_is_survived_or_reported() {
+fn bit_flip_in_any_block_is_survived_or_reported() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -335,7 +335,7 @@ fn a_lost_write_of_any_block_is_survived_or_reported() {
 }
 
 #[test]
-fn the_loss_of_any_write_as_a_whole_is_survived_or_reported() {
+fn loss_of_any_entire_write_is_survived_or_reported() {
     sweep(|image, examine| {
         let mut writes: BTreeMap<u64, Vec<DeviceBlock>> = BTreeMap::new();
         for at in written(&image.device) {
@@ -351,7 +351,7 @@ fn the_loss_of_any_write_as_a_whole_is_survived_or_reported() {
 }
 
 #[test]
-fn a_write_that_lands_on_any_other_block_is_survived_or_reported() {
+fn misdirected_write_to_any_block_is_survived_or_reported() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -402,7 +402,7 @@ fn lose(device: &mut MemoryDevice, at: DeviceBlock) {
 }
 
 #[test]
-fn a_damaged_superblock_copy_is_written_anew_and_the_next_one_may_be_damaged() {
+fn damaged_superblock_copy_is_rewritten_before_the_next_one_fails() {
     for image in images() {
         let mut device = image.device.clone();
         let good = device.clone();
@@ -434,7 +434,7 @@ fn a_damaged_superblock_copy_is_written_anew_and_the_next_one_may_be_damaged() {
 }
 
 #[test]
-fn a_superblock_copy_that_can_not_be_written_stops_nothing() {
+fn unwritable_superblock_copy_is_not_fatal() {
     let image = &images()[1];
     let mut device = image.device.clone();
     device.flip_bit(DeviceBlock(1), 3);
@@ -446,7 +446,7 @@ fn a_superblock_copy_that_can_not_be_written_stops_nothing() {
 }
 
 #[test]
-fn the_copy_at_the_end_of_what_is_used_is_mended_on_a_device_that_has_grown() {
+fn last_superblock_copy_is_repaired_on_a_grown_device() {
     let image = &images()[1];
     let geometry = DiskGeometry {
         blocks: BLOCKS + 100,
@@ -468,7 +468,7 @@ fn the_copy_at_the_end_of_what_is_used_is_mended_on_a_device_that_has_grown() {
 
 /// Where another device of Cairn was, the last copy of its superblock may still stand. It may have been the whole disk.
 #[test]
-fn a_device_that_has_grown_over_another_one_is_itself() {
+fn grown_device_ignores_leftover_superblock_of_another_device() {
     let image = &images()[1];
     let geometry = DiskGeometry {
         blocks: BLOCKS + 300,
@@ -491,7 +491,7 @@ fn a_device_that_has_grown_over_another_one_is_itself() {
 }
 
 #[test]
-fn one_of_two_checkpoints_is_enough_whether_the_other_is_rotten_or_can_not_be_read() {
+fn either_checkpoint_suffices_if_the_other_is_corrupt_or_unreadable() {
     let image = &images()[1];
     for place in CHECKPOINT_PLACES {
         for readable in [true, false] {
@@ -508,7 +508,7 @@ fn one_of_two_checkpoints_is_enough_whether_the_other_is_rotten_or_can_not_be_re
 }
 
 #[test]
-fn the_images_have_records_of_several_pages_and_a_log_that_changed_its_run() {
+fn test_images_cover_multi_page_records_and_log_run_changes() {
     let images = images();
     let device = &images.last().unwrap().device;
     let records = written(device)
@@ -572,7 +572,7 @@ fn a_torn_batch_whose_successor_was_lost_is_found_out() {
 
 /// After opening only one checkpoint is left. A store writes the other by itself, once.
 #[test]
-fn soon_after_opening_there_are_two_checkpoints_and_an_idle_store_writes_no_more() {
+fn store_writes_second_checkpoint_after_open_then_stays_idle() {
     for image in images() {
         let mut rig = open_whole(image.device.clone(), &image, |_| false);
         for _ in 0..3 {
@@ -625,7 +625,7 @@ fn map_copies(rig: &Rig) -> Vec<[DeviceBlock; 2]> {
 
 /// A page of the free-space map that does not change is needed by both checkpoints: it stands on the device twice.
 #[test]
-fn damage_of_a_copy_of_a_map_page_is_survived_and_the_page_written_anew() {
+fn damaged_map_page_copy_is_survived_and_rewritten() {
     for image in images() {
         let mut rig = Rig::opening(image.device.clone(), limits(), 1);
         rig.settle();
@@ -701,7 +701,7 @@ fn no_write_has_both_copies_of_a_map_page() {
 
 /// Writes go wrong while the store is at work, one in each run: what it does afterwards makes nothing worse.
 #[test]
-fn a_write_that_goes_wrong_while_the_store_is_at_work_is_survived_or_reported() {
+fn faulty_write_at_runtime_is_survived_or_reported() {
     let mut tally = Tally::default();
     for wrong in 0..60 {
         let mut prng = Prng::new(wrong);

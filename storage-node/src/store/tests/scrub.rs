@@ -92,7 +92,7 @@ fn state(pass: u64, block: u32) -> ScrubState {
 }
 
 #[test]
-fn how_far_a_pass_is_survives_power_cuts_and_checkpoints() {
+fn scrub_progress_survives_power_cuts_and_checkpoints() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     assert_eq!(rig.store.scrub_state(), ScrubState::default());
     rig.create();
@@ -124,7 +124,7 @@ fn filled(limits: StoreLimits) -> Rig {
 }
 
 #[test]
-fn a_pass_checks_every_block_of_data_once_whatever_it_is_cut_into() {
+fn scrub_checks_every_block_once_at_any_step_size() {
     let mut rig = filled(StoreLimits::tiny());
     let data = rig.store.space().data;
     let mut requests = Vec::new();
@@ -139,7 +139,7 @@ fn a_pass_checks_every_block_of_data_once_whatever_it_is_cut_into() {
 }
 
 #[test]
-fn rot_is_found_and_a_copy_of_the_same_version_mends_it() {
+fn scrub_finds_corruption_and_same_version_copy_repairs_it() {
     let mut rig = filled(StoreLimits::tiny());
     let at = place_of(&rig, 2, 610, 12);
     rig.device.flip_bit(at, 77);
@@ -171,7 +171,7 @@ fn rot_is_found_and_a_copy_of_the_same_version_mends_it() {
 }
 
 #[test]
-fn what_nobody_can_read_any_more_stays_so_until_it_is_mended_or_written() {
+fn lost_block_stays_lost_until_repaired_or_overwritten() {
     let mut rig = filled(StoreLimits::tiny());
     let at = range(2, 610, 2);
     let states = |rig: &mut Rig| {
@@ -224,7 +224,7 @@ fn what_nobody_can_read_any_more_stays_so_until_it_is_mended_or_written() {
 
 /// Who takes a volume over asks for what is new, and for all damage.
 #[test]
-fn what_was_lost_before_the_device_was_opened_is_in_lists_of_what_is_new() {
+fn blocks_lost_before_open_appear_in_change_lists() {
     let mut rig = filled(StoreLimits::tiny());
     let at = range(2, 610, 2);
     let lost = BlockState {
@@ -284,7 +284,7 @@ fn damage(rig: &Rig) -> Vec<(u32, u32, u32)> {
 }
 
 #[test]
-fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone() {
+fn known_damage_is_reported_with_its_version_until_repaired_or_removed() {
     let mut rig = filled(StoreLimits::tiny());
     for block in [610, 611, 613] {
         let at = place_of(&rig, 2, block, 12);
@@ -360,7 +360,7 @@ fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone()
 }
 
 #[test]
-fn a_bad_sector_is_damage_of_its_block_alone_and_forgotten_when_it_can_be_read_again() {
+fn bad_sector_damages_only_its_block_and_clears_when_readable_again() {
     let mut rig = filled(StoreLimits::tiny());
     let bad = place_of(&rig, 2, 610, 12).0;
     let hits =
@@ -376,7 +376,7 @@ fn a_bad_sector_is_damage_of_its_block_alone_and_forgotten_when_it_can_be_read_a
 }
 
 #[test]
-fn what_is_written_meanwhile_is_never_taken_for_damage() {
+fn scrub_does_not_mistake_concurrent_writes_for_damage() {
     for seed in 0..cairn_testkit::seeds(5, 20) {
         let limits = StoreLimits {
             overwrite_reserve_blocks: 32,
@@ -424,7 +424,7 @@ fn what_is_written_meanwhile_is_never_taken_for_damage() {
 }
 
 #[test]
-fn damage_of_any_metadata_is_found() {
+fn scrub_finds_damage_in_any_metadata() {
     let mut rig = filled(StoreLimits::tiny());
     rig.settle();
     let last = DeviceBlock(rig.device.geometry().blocks - 1);
@@ -454,7 +454,7 @@ fn damage_of_any_metadata_is_found() {
 }
 
 #[test]
-fn a_damaged_copy_of_a_map_page_is_found_and_written_anew_by_the_next_checkpoint() {
+fn scrub_finds_damaged_map_page_copy_and_checkpoint_rewrites_it() {
     for copy in 0..2 {
         let mut rig = filled(StoreLimits::tiny());
         rig.settle();
@@ -481,7 +481,7 @@ fn a_damaged_copy_of_a_map_page_is_found_and_written_anew_by_the_next_checkpoint
 
 /// That of a large device is a gibibyte: read at once it would keep a disk from everybody else for minutes.
 #[test]
-fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
+fn scrub_reads_free_space_map_a_few_pages_at_a_time() {
     const PAGES: u64 = 20;
     let mut rig = Rig::new(PAGES * MAP_PAGE_BLOCKS, StoreLimits::tiny(), 1);
     rig.create();
@@ -540,7 +540,7 @@ fn many_pages(checkpoint_dirty_pages: usize) -> Rig {
 }
 
 #[test]
-fn a_pass_leaves_the_index_in_memory_as_it_is() {
+fn scrub_does_not_disturb_index_cache() {
     let mut rig = many_pages(20);
     let before = rig.store.counters();
     assert!(before.index_pages_resident < 20);
@@ -553,13 +553,13 @@ fn a_pass_leaves_the_index_in_memory_as_it_is() {
 }
 
 #[test]
-fn rotten_index_pages_are_reported_and_those_in_memory_are_written_anew() {
+fn scrub_reports_corrupt_index_pages_and_rewrites_cached_ones() {
     rotten_index_pages(20);
 }
 
 /// What is in memory is not given up because a checkpoint is being written when it is found.
 #[test]
-fn rotten_index_pages_are_written_anew_beside_a_checkpoint_too() {
+fn corrupt_index_pages_are_rewritten_even_during_checkpoint() {
     rotten_index_pages(4);
 }
 
@@ -589,7 +589,7 @@ fn rotten_index_pages(checkpoint_dirty_pages: usize) {
 }
 
 #[test]
-fn one_scrub_at_a_time() {
+fn only_one_scrub_runs_at_a_time() {
     let mut rig = filled(StoreLimits::tiny());
     let request = StoreRequest::Scrub {
         from: ScrubCursor::START,

@@ -60,7 +60,7 @@ fn assert_holds(rig: &mut Rig, start: u32, count: u32, seq: u64) {
 }
 
 #[test]
-fn a_quiet_write_is_durable_while_the_slices_of_a_long_one_are_at_the_device() {
+fn light_guest_write_becomes_durable_during_slices_of_a_large_write() {
     let mut rig = beside_quiet_guest();
     let long = rig.submit(write_request(0, 0, 256, 1));
     assert!(rig.device.in_flight().all(|op| blocks_of(op) == 16));
@@ -81,7 +81,7 @@ fn a_quiet_write_is_durable_while_the_slices_of_a_long_one_are_at_the_device() {
 }
 
 #[test]
-fn nothing_is_sliced_or_staged_for_a_lone_guest_or_after_the_quiet_one_has_left() {
+fn no_slicing_or_staging_without_a_competing_light_guest() {
     let mut rig = rig_of(32 << 10, StoreLimits::default());
     for (seq, origin) in [(1, Origin::QuietGuest), (2, Origin::Guest)] {
         rig.store.note_origin(origin);
@@ -204,7 +204,7 @@ fn the_benchmark_measures_every_figure_and_leaves_data_and_free_space_as_they_we
 }
 
 #[test]
-fn power_may_fail_at_any_slice_of_staged_data() {
+fn staged_data_is_safe_against_power_cut_at_any_slice() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

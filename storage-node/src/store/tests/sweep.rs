@@ -264,7 +264,7 @@ fn expected() -> (u64, u64) {
 }
 
 #[test]
-fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
+fn blocks_under_corrupt_leaf_or_index_page_are_freed_at_next_open() {
     let whole = device();
     let expected = expected();
     let (leaves, pages) = parts(&whole);
@@ -295,7 +295,7 @@ fn reads(op: &DiskOp, place: u64) -> bool {
 }
 
 #[test]
-fn what_an_index_page_had_that_could_not_be_read_when_it_was_given_back_is_free_after_the_next_opening() {
+fn blocks_of_index_page_unreadable_during_free_are_reclaimed_at_next_open() {
     let whole = device();
     let expected = expected();
     for place in parts(&whole).1 {
@@ -372,7 +372,7 @@ fn use_for(device: MemoryDevice, seed: u64, operations: u32) -> Option<(Rig, u64
 }
 
 #[test]
-fn power_may_fail_at_any_operation_of_the_opening_that_sweeps_and_after_it() {
+fn sweep_at_open_is_safe_against_power_cut_at_any_operation() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -415,7 +415,7 @@ fn power_may_fail_at_any_operation_of_the_opening_that_sweeps_and_after_it() {
 }
 
 #[test]
-fn what_is_swept_is_not_used_before_a_checkpoint_does_without_it() {
+fn swept_blocks_are_not_reused_before_a_checkpoint_drops_them() {
     let whole = device();
     let (_, pages) = parts(&whole);
     let mut long = 0;
@@ -468,7 +468,7 @@ fn what_is_swept_is_not_used_before_a_checkpoint_does_without_it() {
 /// A batch gives back what stood at a place, the log goes on there, and when it is replayed the page that says so is
 /// lost.
 #[test]
-fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
+fn block_freed_under_lost_page_stays_with_the_log_that_reused_it() {
     let mut met = 0;
     for seed in 0..cairn_testkit::seeds(3, 12) {
         let limits = StoreLimits {

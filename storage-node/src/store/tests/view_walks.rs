@@ -208,7 +208,7 @@ pub(super) fn walk_with(seed: u64, data_kind: DataKind, planted: Planted) -> (u3
 }
 
 #[test]
-fn all_views_are_right_while_pages_are_being_removed() {
+fn views_stay_correct_during_page_removal() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -217,12 +217,12 @@ fn all_views_are_right_while_pages_are_being_removed() {
 }
 
 #[test]
-fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
+fn pages_lost_in_replay_cause_no_wrong_read_or_double_free() {
     lose_pages_in_replay(DataKind::Repeated);
 }
 
 #[test]
-fn all_views_are_right_while_blocks_are_being_compressed() {
+fn views_stay_correct_during_compression() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -234,7 +234,7 @@ fn all_views_are_right_while_blocks_are_being_compressed() {
 }
 
 #[test]
-fn what_replay_loses_frees_no_container_twice() {
+fn pages_lost_in_replay_free_no_container_twice() {
     let containers = lose_pages_in_replay(DataKind::Mixed);
     assert!(containers > 10, "{containers}");
 }

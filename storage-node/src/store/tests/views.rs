@@ -133,7 +133,7 @@ fn a_version_of_another_view_is_refused() {
 }
 
 #[test]
-fn damage_that_the_head_finds_is_reported_and_mended_where_the_block_was_born() {
+fn damage_found_via_head_is_reported_and_repaired_in_originating_view() {
     let mut rig = with_snapshot();
     let place = rig.find(&content(9, version(1))).unwrap();
     rig.device.flip_bit(place, 5);
@@ -180,7 +180,7 @@ fn compaction_moves_a_block_in_all_its_pages_unless_they_are_many() {
 }
 
 #[test]
-fn a_list_of_changes_reads_only_the_pages_that_changed_also_when_the_snapshot_is_gone() {
+fn change_list_reads_only_changed_pages_even_after_snapshot_deletion() {
     let mut rig = empty(1024);
     (0..20).for_each(|page| rig.put(page * 256, 2, 1));
     rig.snapshot(1);
@@ -226,7 +226,7 @@ fn a_discard_of_whole_chunks_hides_the_snapshot_and_takes_no_index_page() {
 }
 
 #[test]
-fn a_full_device_puts_blocks_back_and_deletes_snapshots() {
+fn full_device_can_roll_back_blocks_and_delete_snapshots() {
     let mut rig = empty(800);
     rig.put(0, 256, 1);
     rig.snapshot(1);
@@ -259,7 +259,7 @@ fn a_full_device_puts_blocks_back_and_deletes_snapshots() {
 }
 
 #[test]
-fn a_mark_goes_with_its_replica_and_a_checkpoint_comes_when_it_is_wanted() {
+fn sync_mark_is_dropped_with_replica_and_checkpoint_runs_on_request() {
     let mut rig = with_snapshot();
     let table = rig.store.table(GROUP.volume).unwrap().clone();
     let commit = rig.store.commit_seq();
@@ -285,7 +285,7 @@ fn a_mark_goes_with_its_replica_and_a_checkpoint_comes_when_it_is_wanted() {
 }
 
 #[test]
-fn a_page_that_can_not_be_read_is_still_the_page_of_its_view() {
+fn unreadable_page_still_belongs_to_its_view() {
     let mut rig = with_snapshot().cold();
     let bad = rig.page_home(1);
     let read = StoreRequest::Read {
@@ -312,7 +312,7 @@ fn a_page_that_can_not_be_read_is_still_the_page_of_its_view() {
 }
 
 #[test]
-fn a_replica_that_has_missed_the_end_of_a_line_is_made_anew() {
+fn replica_that_missed_the_end_of_a_branch_is_recreated() {
     for has_seen_deletion in [false, true] {
         let mut rig = with_snapshot();
         rig.commit(views_request(
@@ -455,7 +455,7 @@ fn no_sequence_of_tables_makes_the_store_free_a_block_twice() {
 }
 
 #[test]
-fn data_stays_taken_when_replay_loses_its_page() {
+fn data_stays_allocated_when_replay_loses_its_page() {
     let mut rig = with_snapshot().cold();
     let bad = rig.page_home(1);
     rig.put(20, 3, 1002);

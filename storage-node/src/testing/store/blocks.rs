@@ -154,7 +154,7 @@ mod tests {
 
     /// Against a map of single blocks.
     #[test]
-    fn runs_say_what_single_blocks_say() {
+    fn block_runs_match_per_block_model() {
         for seed in 0..50 {
             let mut prng = Prng::new(seed);
             let mut blocks = Blocks::default();

@@ -437,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_has_every_kind_of_structure_and_opens_as_it_is() {
+    fn test_image_covers_every_structure_and_opens_unmodified() {
         let image = Image::new(1);
         for kind in [
             Kind::Superblock,
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn well_formed_nonsense_is_refused_or_read_with_care() {
+    fn well_formed_garbage_is_rejected_or_read_safely() {
         let mut opened = 0;
         for device in 0..4 {
             let image = Image::new(device);
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_in_or_about_containers_returns_no_wrong_data() {
+    fn corrupt_containers_return_no_wrong_data() {
         for seed in 0..2 {
             let image = Image::with_containers(seed);
             let mut prng = Prng::new(seed);
@@ -485,7 +485,7 @@ mod tests {
 
     /// A leaf of the directory says that an index page stands where the free-space map knows of nothing.
     #[test]
-    fn an_index_page_that_the_map_does_not_know_is_broken_and_takes_nothing_with_it() {
+    fn index_page_unknown_to_free_map_is_corrupt_and_frees_nothing() {
         let mut changed = 0;
         for seed in 0..4 {
             let image = Image::new(seed);
@@ -523,7 +523,7 @@ mod tests {
 
     /// The directory says that a replica and its layers have fewer blocks than the log gives back.
     #[test]
-    fn a_replica_that_is_said_to_have_no_blocks_is_not_panicked_on() {
+    fn understated_replica_block_count_does_not_panic() {
         let mut changed = 0;
         let mut refused = 0;
         let mut believed = 0;
@@ -573,7 +573,7 @@ mod tests {
 
     /// CRCs are made right so far that the device opens with content that was not there before.
     #[test]
-    fn a_change_gets_past_all_checks_of_crcs() {
+    fn image_mutation_passes_all_crc_checks() {
         let image = Image::new(1);
         for kind in [Kind::Record, Kind::Page] {
             let opened = image.all(kind).filter(|number| {

@@ -81,7 +81,7 @@ impl Story {
 }
 
 #[test]
-fn a_snapshot_has_no_write_without_those_before_it() {
+fn snapshot_with_a_write_must_contain_all_earlier_ones() {
     let states = [[1, 0], [1, 2], [0, 2], [0, 4], [5, 4]];
     for seen in [0, 1, 5].into_iter().flat_map(|x| [0, 2, 4].map(|y| [x, y])) {
         let mut story = Story::new();
@@ -112,7 +112,7 @@ fn a_later_block_may_rule_out_the_instant_that_an_earlier_one_allowed() {
 }
 
 #[test]
-fn volumes_of_one_request_share_their_instant_with_each_read() {
+fn snapshots_of_one_request_must_share_one_instant() {
     for (is_one_request, is_read) in [(true, true), (true, false), (false, true)] {
         let mut story = Story::new();
         let asked = story.history.ask();
@@ -129,7 +129,7 @@ fn volumes_of_one_request_share_their_instant_with_each_read() {
 }
 
 #[test]
-fn an_open_write_that_one_snapshot_has_is_in_the_next_one() {
+fn pending_write_in_one_snapshot_must_be_in_the_next() {
     let mut story = Story::new();
     let open = story.call(OpKind::Write, A, 0);
     story.snapshot(&[ZEROES]);
@@ -140,7 +140,7 @@ fn an_open_write_that_one_snapshot_has_is_in_the_next_one() {
 }
 
 #[test]
-fn a_snapshot_is_large_enough_and_has_no_later_write() {
+fn snapshot_must_be_large_enough_and_contain_no_later_write() {
     let mut small = Story::new();
     small.write(A, 1);
     small.snapshot(&[ZEROES]);
@@ -174,7 +174,7 @@ fn a_rollback_and_a_clone_show_the_snapshot_and_nothing_later() {
 }
 
 #[test]
-fn a_list_has_neither_too_little_nor_too_much() {
+fn change_list_must_be_neither_incomplete_nor_excessive() {
     for (blocks, has_changed, is_right) in [
         (0..1, true, true),
         (1..2, false, true),

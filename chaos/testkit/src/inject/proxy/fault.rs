@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_is_read_as_it_is_written() {
+    fn every_fault_round_trips_through_text() {
         for text in [
             "delay 100 20",
             "bandwidth 4096",
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_fault_is_refused_in_message() {
+    fn invalid_fault_is_rejected_with_message() {
         for (text, words) in [
             ("", "no fault is called ``: there are delay MS"),
             ("delay", "no fault is called `delay`"),

@@ -63,7 +63,7 @@ fn is_reset(stream: &mut TcpStream) -> bool {
 }
 
 #[test]
-fn without_a_fault_bytes_and_ends_go_through_unchanged() {
+fn proxy_forwards_bytes_and_closes_unchanged_without_fault() {
     let proxy = proxy_to(echo());
     let mut stream = connect(&proxy);
     let sent: Vec<u8> = (0..3_000_000u32).map(|i| (i % 251) as u8).collect();
@@ -159,7 +159,7 @@ fn a_half_open_connection_stays_silent_after_healing_too() {
 }
 
 #[test]
-fn what_a_black_hole_swallowed_arrives_when_it_is_healed() {
+fn blackholed_bytes_arrive_after_healing() {
     let proxy = proxy_to(echo());
     let mut old = connect(&proxy);
     turn(&mut old, b"x").unwrap();
@@ -177,7 +177,7 @@ fn what_a_black_hole_swallowed_arrives_when_it_is_healed() {
 }
 
 #[test]
-fn a_silenced_connection_is_never_heard_of_again_and_new_ones_work() {
+fn silenced_connection_stays_silent_and_new_ones_work() {
     let proxy = proxy_to(echo());
     let mut old = connect(&proxy);
     turn(&mut old, b"x").unwrap();
@@ -231,7 +231,7 @@ fn a_connection_is_reset_after_exactly_so_many_bytes() {
 }
 
 #[test]
-fn bits_are_flipped_about_as_often_as_was_asked_for_and_by_the_seed() {
+fn bit_flips_follow_requested_rate_and_seed() {
     let run = |seed| {
         let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), echo(), seed).unwrap();
         proxy.set(Fault::Corrupt { one_in: 100 }).unwrap();
@@ -275,7 +275,7 @@ fn a_target_that_does_not_listen_is_a_reset_for_the_client() {
 }
 
 #[test]
-fn a_slow_reader_holds_its_writer_back() {
+fn slow_reader_applies_backpressure_to_writer() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = proxy_to(listener.local_addr().unwrap());
     let mut client = connect(&proxy);
@@ -291,7 +291,7 @@ fn a_slow_reader_holds_its_writer_back() {
 }
 
 #[test]
-fn it_obeys_commands_over_a_socket() {
+fn proxy_accepts_commands_over_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control");
     let proxy = Arc::new(proxy_to(echo()));

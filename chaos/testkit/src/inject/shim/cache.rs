@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn it_behaves_as_a_device_with_a_volatile_cache_may() {
+    fn cache_behaves_like_volatile_device_cache() {
         let mut left = [0; 3];
         for seed in 0..60 {
             for limit in [SHIM_CACHE_SECTORS, 5, 1] {
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn one_write_is_torn_by_some_seed_and_which_sectors_stay_depends_on_it_alone() {
+    fn some_seed_tears_a_write_and_kept_sectors_depend_only_on_seed() {
         let cut = |seed| {
             let mut cache = Cache::new(vec![0u8; 8 * SECTOR]);
             cache.write(0, &[1; 8 * SECTOR]).unwrap();

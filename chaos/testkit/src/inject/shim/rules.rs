@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_is_read_as_it_is_written() {
+    fn rule_round_trips_through_text() {
         for text in [
             "any eio always",
             "write enospc times 3",

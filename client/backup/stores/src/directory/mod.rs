@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_come_in_the_order_of_names() {
+    async fn listing_pages_are_sorted_by_name() {
         let (_dir, store) = with(&["s/c", "s/a/b", "s/e", "s/a.b", "s/d", "s/a0", "st/a"]).await;
         let page = async |after| {
             let page = store.list("s/", after).await.unwrap();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_empty_mount_point_is_no_empty_store() {
+    async fn empty_mount_point_is_not_taken_for_empty_store() {
         let (dir, store) = with(&["s/a"]).await;
         fs::remove_dir_all(&dir).and(fs::create_dir(&dir)).unwrap();
         let errors = [

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_one_profile_or_variables() {
+    fn secret_file_holds_one_profile_or_variables() {
         let profile = "[default]\r\naws_access_key_id = id\r\naws_secret_access_key = a/b=\r\n";
         for text in [profile, "AWS_SECRET_ACCESS_KEY=\"a/b=\"\nAWS_ACCESS_KEY_ID=id"] {
             let secret = parse(text).unwrap();

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_named_is_destroyed() {
+    fn format_destroys_only_the_named_contents() {
         let wipe = format!("--wipe {UUID}");
         let no_terminal = |_: &str| None;
         let allowed =
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn yes_is_accepted_and_names_nothing() {
+    fn yes_flag_does_not_consent_to_destroying_contents() {
         let no_prompt = |args: &FormatDevice, loss: &ExistingContent| {
             check_consent(
                 args,
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_is_refused() {
+    fn format_refuses_cluster_options() {
         let path = std::path::PathBuf::from("cairn.toml");
         let config = Global {
             config: Some(path),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_terminal_the_name_is_typed() {
+    fn format_prompts_for_name_on_terminal() {
         let reply = |reply: &'static str| move |_: &str| Some(reply.to_string());
         let typed = format!("{UUID}\n");
         assert!(check_consent(&args(""), &device(), |id| id.to_string(), |_: &str| Some(typed.clone())).is_ok());

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_waited_for_and_a_missing_key_is_not() {
+    fn watch_waits_out_outage_but_fails_on_missing_key() {
         let mut cut = failed_with(Code::PeerUnreachable);
         assert_eq!(verdict(&cut, Goal::NewPoint, Duration::ZERO), Ok(false));
         assert_eq!(

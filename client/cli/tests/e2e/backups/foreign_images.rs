@@ -3,7 +3,7 @@
 use super::{Shell, share_a_cluster};
 
 #[test]
-fn a_sound_image_is_never_called_damaged() {
+fn valid_image_is_never_reported_damaged() {
     share_a_cluster(&[flat_extents_are_imported, refusals_give_the_reason]);
 }
 

@@ -34,7 +34,7 @@ const FORMATS: [(&str, &str); 11] = [
 ];
 
 #[test]
-fn a_file_that_is_cut_off_gives_the_whole_image_or_no_volume() {
+fn truncated_file_imports_completely_or_creates_no_volume() {
     share_a_cluster(&[
         |sh| images_are_cut(sh, "x", &FORMATS[..6]),
         |sh| images_are_cut(sh, "y", &FORMATS[6..]),
@@ -44,7 +44,7 @@ fn a_file_that_is_cut_off_gives_the_whole_image_or_no_volume() {
 }
 
 #[test]
-fn files_are_what_cairn_says_of_them() {
+fn file_checks_and_image_exports_match_their_description() {
     share_a_cluster(&[
         files_in_use_are_refused,
         loop_devices_in_use_are_refused,
@@ -56,7 +56,7 @@ fn files_are_what_cairn_says_of_them() {
 }
 
 #[test]
-fn a_killed_command_leaves_all_or_nothing_and_nobody_waits_for_it() {
+fn killed_command_is_all_or_nothing_and_blocks_no_other() {
     share_a_cluster(&[
         imports_are_killed,
         increments_are_killed,

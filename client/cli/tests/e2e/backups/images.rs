@@ -10,7 +10,7 @@ use super::{Shell, share_a_cluster};
 use crate::nbd_clients::{GUEST_WITHOUT_GOODBYE, python_with_libnbd};
 
 #[test]
-fn images_go_in_and_out_unchanged() {
+fn image_import_and_export_round_trip() {
     share_a_cluster(&[
         all_formats_and_pipes,
         slow_transfers_show_progress,

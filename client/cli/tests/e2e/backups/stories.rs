@@ -7,7 +7,7 @@ use cairn_testkit::wait::{wait_for, wait_until};
 use super::{Shell, share_a_cluster};
 
 #[test]
-fn the_help_and_the_guide_of_snapshots_are_true() {
+fn snapshot_help_and_guide_examples_work() {
     share_a_cluster(&[
         a_newcomer_follows_the_help,
         nightly_backups_restore,

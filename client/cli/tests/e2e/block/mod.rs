@@ -45,7 +45,7 @@ impl Deref for Host {
 
 /// Runs functions of `stories.sh`: the short one, or those that `.ci/platforms/run` names.
 #[test]
-fn devices_in_a_guest() {
+fn block_device_stories_pass_in_a_guest() {
     let needed = [
         ("mkfs.ext4", "e2fsprogs"),
         ("mkfs.xfs", "xfsprogs"),
@@ -94,7 +94,7 @@ impl Drop for Tidy<'_> {
 }
 
 #[tokio::test]
-async fn a_program_gets_one_device_for_each_request_and_hears_whether_there_is_data() {
+async fn program_gets_one_device_per_request_and_learns_if_it_has_data() {
     let is_root = rustix::process::geteuid().is_root() || tools::skip("needs root");
     if !is_root || !tools::available(&[("nbdfuse", "libnbd-bin"), ("losetup", "mount")]) {
         return;

@@ -147,7 +147,7 @@ fn read_pid(path: &Path) -> Option<u32> {
 }
 
 #[test]
-fn a_volume_lives_from_its_creation_to_its_deletion() {
+fn volume_lifecycle_from_create_to_delete() {
     let cluster = Cluster::start();
     assert!(cluster.succeeds(&["volume", "list"]).contains("no volumes"));
     let text = cluster.fails(&["volume", "create", "demo", "1GiB"], 6);
@@ -285,7 +285,7 @@ fn nodes_and_the_state_of_the_cluster_are_shown() {
 }
 
 #[test]
-fn a_metadata_server_ends_in_order_and_starts_again_with_what_it_knew() {
+fn metadata_server_stops_cleanly_and_restarts_with_its_state() {
     let mut cluster = Cluster::start();
     cluster.register_nodes(3);
     cluster.succeeds(&["volume", "create", "demo", "1GiB"]);
@@ -336,7 +336,7 @@ fn a_metadata_server_ends_in_order_and_starts_again_with_what_it_knew() {
 }
 
 #[test]
-fn a_process_takes_all_descriptors_that_it_may_have() {
+fn process_raises_its_file_descriptor_limit() {
     let mut cluster = Cluster::start();
     let stop = |meta: &Child| kill_process(Pid::from_raw(meta.id() as i32).unwrap(), Signal::TERM).unwrap();
     stop(&cluster.meta);
@@ -356,7 +356,7 @@ fn a_process_takes_all_descriptors_that_it_may_have() {
 }
 
 #[test]
-fn a_metadata_server_takes_no_memory_in_large_pages() {
+fn metadata_server_uses_no_huge_pages() {
     let cluster = Cluster::start();
     let status = fs::read_to_string(format!("/proc/{}/status", cluster.meta.id())).unwrap();
     let line = status.lines().find(|line| line.starts_with("THP_enabled"));
@@ -365,7 +365,7 @@ fn a_metadata_server_takes_no_memory_in_large_pages() {
 }
 
 #[test]
-fn a_process_that_lacks_something_says_what() {
+fn process_reports_missing_or_invalid_settings() {
     let dir = tempfile::tempdir().unwrap();
     let refused = |args: &[&str]| {
         let output = program().current_dir(dir.path()).args(args).output().unwrap();

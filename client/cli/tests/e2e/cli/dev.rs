@@ -115,7 +115,7 @@ fn a_directory_that_can_not_be_used_is_refused_with_message() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_and_says_by_whom() {
+fn directory_in_use_is_refused_and_names_its_user() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("dev.lock"), "4711\n").unwrap();
     let lock = fs::File::open(dir.path().join("dev.lock")).unwrap();
@@ -125,7 +125,7 @@ fn a_directory_in_use_is_refused_and_says_by_whom() {
 }
 
 #[test]
-fn a_remembered_port_of_a_metadata_server_that_is_taken_is_named() {
+fn saved_metadata_port_in_use_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = holder.local_addr().unwrap().port();
@@ -135,7 +135,7 @@ fn a_remembered_port_of_a_metadata_server_that_is_taken_is_named() {
 }
 
 #[test]
-fn a_cluster_does_not_lose_parts_by_an_option() {
+fn options_cannot_shrink_existing_cluster() {
     let dir = tempfile::tempdir().unwrap();
     remembering(dir.path(), 1);
     let text = refused(dir.path(), &["--nodes", "1"], 2);

@@ -111,7 +111,7 @@ fn content(blocks: usize) -> Vec<u8> {
 }
 
 #[test]
-fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named() {
+fn inspect_reads_device_of_killed_cluster_and_locates_flipped_bit() {
     let dir = tempfile::tempdir().unwrap();
     let device = dir.path().join("node-1").join("device-1");
     let path = device.to_str().unwrap();
@@ -234,7 +234,7 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
 }
 
 #[test]
-fn what_is_no_device_is_said_and_ends_with_code_3() {
+fn non_device_is_reported_with_exit_code_3() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, content: &[u8]| {
         let path = dir.path().join(name);
@@ -258,7 +258,7 @@ fn what_is_no_device_is_said_and_ends_with_code_3() {
 }
 
 #[test]
-fn a_device_that_holds_something_is_formatted_only_by_its_name() {
+fn non_empty_device_is_formatted_only_when_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("device");
     let path = path.to_str().unwrap();

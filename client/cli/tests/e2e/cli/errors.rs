@@ -56,7 +56,7 @@ fn unreachable_metadata_servers_end_a_command_in_bounded_time_with_code_5() {
 }
 
 #[test]
-fn a_server_that_never_answers_ends_a_command_in_bounded_time() {
+fn command_times_out_on_unresponsive_server() {
     let dir = tempfile::tempdir().unwrap();
     // Connections are accepted by the kernel, and that is all.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -75,7 +75,7 @@ fn a_server_that_never_answers_ends_a_command_in_bounded_time() {
 }
 
 #[test]
-fn failures_are_json_for_programs() {
+fn failures_are_reported_as_json() {
     let dir = tempfile::tempdir().unwrap();
     let output = cairn(dir.path(), &["--json", "--meta", &unused().to_string(), "status"]);
     assert_eq!(output.status.code(), Some(5));
@@ -90,7 +90,7 @@ fn failures_are_json_for_programs() {
 }
 
 #[test]
-fn without_a_cluster_named_the_ways_to_name_one_are_told() {
+fn missing_cluster_error_lists_ways_to_select_one() {
     let dir = tempfile::tempdir().unwrap();
     if Path::new("/etc/cairn").exists() {
         cairn_testkit::tools::skip("needs a machine without a configuration in /etc/cairn");
@@ -140,7 +140,7 @@ fn the_configuration_of_a_dev_cluster_is_found_in_the_working_directory() {
 }
 
 #[test]
-fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
+fn invalid_command_line_exits_with_code_2_and_explains() {
     let dir = tempfile::tempdir().unwrap();
     for (args, words) in [
         (["volume", "create", "demo", "ten"].as_slice(), "is not a valid size"),
@@ -157,7 +157,7 @@ fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
 }
 
 #[test]
-fn what_can_not_be_said_changes_neither_what_a_process_does_nor_its_exit_code() {
+fn unwritable_stderr_does_not_change_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
@@ -178,7 +178,7 @@ fn what_can_not_be_said_changes_neither_what_a_process_does_nor_its_exit_code() 
 }
 
 #[test]
-fn help_and_version_are_no_failures() {
+fn help_and_version_exit_successfully() {
     let dir = tempfile::tempdir().unwrap();
     for args in [
         ["--version"].as_slice(),
@@ -204,7 +204,7 @@ fn help_and_version_are_no_failures() {
 
 #[cfg(feature = "canary")]
 #[test]
-fn a_build_with_planted_bugs_serves_only_with_one_that_is_named() {
+fn canary_build_serves_only_with_a_named_planted_bug() {
     let dir = tempfile::tempdir().unwrap();
     for args in [
         ["dev", "--dir", "d"].as_slice(),

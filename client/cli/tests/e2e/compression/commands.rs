@@ -69,7 +69,7 @@ fn a_compaction_halves_the_stored_bytes_and_leaves_the_used_bytes() {
 }
 
 #[test]
-fn a_new_replica_is_compressed_unless_its_volume_says_no() {
+fn new_replica_is_compressed_unless_volume_opts_out() {
     let dev = &start("1", "2", "64M");
     for (name, setting, mib) in [("raw", "off", 4), ("packed", "on", 2)] {
         ask(

@@ -132,7 +132,7 @@ fn audit_log(dev: &Dev) -> String {
 }
 
 #[test]
-fn two_people_have_their_own_roles_and_their_names_in_the_audit_log() {
+fn two_users_have_own_roles_and_names_in_audit_log() {
     if !set_up() {
         return;
     }
@@ -248,7 +248,7 @@ fn a_session_ends_with_its_password_its_key_and_its_console() {
 }
 
 #[test]
-fn wrong_passwords_are_slowed_and_logged_and_lock_nobody_out() {
+fn wrong_passwords_are_throttled_and_logged_without_lockout() {
     if !set_up() {
         return;
     }
@@ -282,7 +282,7 @@ fn wrong_passwords_are_slowed_and_logged_and_lock_nobody_out() {
 }
 
 #[test]
-fn a_new_root_waits_for_neither_the_console_nor_its_people() {
+fn root_rotation_waits_for_neither_console_nor_its_users() {
     if !set_up() {
         return;
     }

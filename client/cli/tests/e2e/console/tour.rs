@@ -18,7 +18,7 @@ use cairn_testkit::wait::wait_until;
 use super::{Server, Session, word_after};
 use crate::support::{cairn, cluster, noise, start_with};
 
-const MARKER: &str = "<!-- run by the_tour_shows_what_it_claims -->\n```sh\n";
+const MARKER: &str = "<!-- run by console_tour_works_as_documented -->\n```sh\n";
 const DIRECTORY: &str = "/var/tmp/cairn";
 const DEVICE_SIZE: &str = "--device-size 4GiB";
 const IMAGE_BYTES: u64 = 3 << 30;
@@ -97,7 +97,7 @@ fn bytes_on_new_nodes(dev: &Dev) -> u64 {
 }
 
 #[test]
-fn the_tour_shows_what_it_claims() {
+fn console_tour_works_as_documented() {
     let needed = [
         ("curl", "curl"),
         ("mformat", "mtools"),

@@ -74,7 +74,7 @@ fn snapshots_and_clones_outlive_their_volume() {
 }
 
 #[test]
-fn a_call_that_waits_says_for_what_and_a_dead_guest_holds_up_no_deletion() {
+fn blocked_call_reports_cause_and_dead_guest_blocks_no_deletion() {
     let mut dev = small_cluster();
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
     let mut hasty = Client::connect(&csi.dir.join("csi.sock"));

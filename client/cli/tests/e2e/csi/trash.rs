@@ -70,7 +70,7 @@ fn deleted_claims_give_way_within_the_overcommit_limit() {
 }
 
 #[test]
-fn a_volume_can_be_cloned_more_often_than_it_has_places_for_snapshots() {
+fn volume_can_be_cloned_more_often_than_its_snapshot_limit() {
     let dev = small_cluster();
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
     let source = csi.made(&create("source"));
@@ -87,7 +87,7 @@ fn a_volume_can_be_cloned_more_often_than_it_has_places_for_snapshots() {
 }
 
 #[test]
-fn a_scheduled_snapshot_takes_the_place_of_a_deleted_clone() {
+fn scheduled_snapshot_evicts_deleted_clone() {
     let dev = small_cluster();
     ends(&dev, 0, "tenant create alpha --snapshots 1");
     let csi = Plugin::controller(&dev, "csi", &["--tenant", "alpha"], &[]);

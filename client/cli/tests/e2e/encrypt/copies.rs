@@ -70,7 +70,7 @@ fn interrupt(dev: &Dev, source: &str, target: &str) -> u64 {
 }
 
 #[test]
-fn an_interrupted_copy_resumes_unless_somebody_has_written_since() {
+fn interrupted_copy_resumes_unless_written_to_since() {
     let dev = &start(&["vm:128M"]);
     let mut guest = connect(dev, "vm");
     pieces().for_each(|(offset, piece)| guest.write(offset, &piece));

@@ -25,7 +25,7 @@ use crate::support::{cairn, start};
 const BLOCK: u32 = 4096;
 
 #[test]
-fn encrypted_volumes_are_read_with_their_keys_and_in_no_other_way() {
+fn encrypted_volumes_are_readable_only_with_their_keys() {
     let mut dev = start(&["plain:128M"]);
     thief::finds_plaintext_only_of_a_plain_volume(&dev);
     let other = Host::start(&dev);

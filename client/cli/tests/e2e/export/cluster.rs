@@ -163,7 +163,7 @@ async fn run(program: &str, args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_written_is_read_by_the_next_holder_and_without_meta() {
+async fn written_data_is_readable_by_next_holder_and_without_meta() {
     let mut cluster = Cluster::start().await;
     let client = Client::start(&cluster.credential, "the first").await.unwrap();
     let volume = client.open("demo").await.unwrap();
@@ -194,7 +194,7 @@ async fn what_was_written_is_read_by_the_next_holder_and_without_meta() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn images_go_in_and_out_over_nbd() {
+async fn images_round_trip_over_nbd() {
     if !tools::available(&[
         ("nbdcopy", "libnbd-bin"),
         ("nbdinfo", "libnbd-bin"),
@@ -259,7 +259,7 @@ async fn verify(uri: &str, dir: &Path, seconds: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_may_leave_and_come_back_under_load() {
+async fn node_can_leave_and_rejoin_under_load() {
     if !tools::available(&[("fio", "fio")]) {
         return;
     }

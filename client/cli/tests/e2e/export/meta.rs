@@ -134,7 +134,7 @@ async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exports_are_what_meta_says_and_open_ones_outlive_it() {
+async fn exports_follow_meta_and_open_ones_survive_its_outage() {
     let mut meta = Meta::start().await;
     let server = meta.export().await;
     let socket = meta.socket();
@@ -205,7 +205,7 @@ async fn the_first_operation_takes_the_attachment_from_an_evicted_guest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_that_is_taken_is_refused_with_message() {
+async fn socket_in_use_is_refused_with_message() {
     let meta = Meta::start().await;
     let server = meta.export().await;
     let second = ExportServer::start(meta.client.clone(), meta.export_config())

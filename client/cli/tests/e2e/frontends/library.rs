@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::{BLOCK, Cluster, Ending, Guest, Rights, Server, suite};
 
 #[test]
-fn passes_the_suite() {
+fn library_frontend_passes_conformance_suite() {
     suite::<Library>();
 }
 

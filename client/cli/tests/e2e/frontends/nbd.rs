@@ -6,7 +6,7 @@ use cairn_testkit::nbd::{ANSWER_BOUND, Command, Connection};
 use super::{BLOCK, Cluster, Ending, Guest, Rights, Server, suite};
 
 #[test]
-fn passes_the_suite() {
+fn nbd_frontend_passes_conformance_suite() {
     suite::<Nbd>();
 }
 

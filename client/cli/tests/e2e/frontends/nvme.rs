@@ -21,7 +21,7 @@ use crate::support::cluster::json;
 static ADDRESS: LazyLock<SocketAddr> = LazyLock::new(addresses::unused);
 
 #[test]
-fn passes_the_suite() {
+fn nvme_frontend_passes_conformance_suite() {
     suite::<Nvme>();
 }
 

@@ -13,7 +13,7 @@ use super::{Cluster, Ending, Guest, Rights, Server, VOLUMES, suite};
 mod example;
 
 #[test]
-fn passes_the_suite() {
+fn toy_frontend_passes_conformance_suite() {
     suite::<Toy>();
 }
 

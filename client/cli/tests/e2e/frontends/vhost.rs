@@ -11,7 +11,7 @@ const READ: usize = 0;
 const WRITE: usize = 1;
 
 #[test]
-fn passes_the_suite() {
+fn vhost_frontend_passes_conformance_suite() {
     suite::<Vhost>();
 }
 

@@ -137,7 +137,7 @@ fn doubt(dev: &Dev) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn only_a_signature_shows_that_the_metadata_is_old_and_doubt_stops_no_backup() {
+async fn only_a_signature_proves_stale_metadata_and_suspicion_stops_no_backup() {
     let mut dev = start_with_one_group("64M", &["--metas", "1"]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);

@@ -104,7 +104,7 @@ fn a_rollback_to_a_snapshot_that_is_larger_than_the_common_point_is_mirrored() {
 
 /// MR11
 #[test]
-fn members_come_and_go_and_no_deletion_reaches_the_other_side() {
+fn mirror_members_can_be_added_and_removed_and_deletions_do_not_propagate() {
     let (a, b, link) = sites(1);
     let [mut db, mut log, mut removed, deleted] = ["db", "log", "removed", "deleted"].map(|name| filled(&a, name, MIB));
     ask(&a, "volume set db --label tier=gold");

@@ -76,7 +76,7 @@ fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_gue
 }
 
 #[test]
-fn the_guests_on_the_host_of_a_node_would_stop_with_it() {
+fn explain_stop_includes_guests_on_the_nodes_host() {
     let mut dev = start(&["vm1:16M"]);
     let host = wait_state(&dev, 0, "up");
     let mut line = dev.kill("node-3");

@@ -160,7 +160,7 @@ fn each_receiver_gets_the_start_and_the_end_of_a_problem_across_a_change_of_lead
 }
 
 #[test]
-fn the_last_server_sends_no_leader_and_no_heartbeat() {
+fn last_server_sends_no_leader_alert_and_stops_heartbeats() {
     let Some((mut dev, servers)) = start("3") else { return };
     servers.add(&dev, 0, "hook --webhook http://$HOST:8080/hook --severity critical");
     servers.add(&dev, 0, "pulse --heartbeat http://$HOST:8080/pulse --every 1s");

@@ -81,7 +81,7 @@ impl Prometheus {
 }
 
 #[test]
-fn prometheus_scrapes_a_cluster_fires_an_alert_and_answers_the_dashboard() {
+fn prometheus_scrapes_cluster_fires_alert_and_serves_dashboard_queries() {
     if !tools::available(&[
         ("prometheus", "prometheus"),
         ("promtool", "prometheus"),

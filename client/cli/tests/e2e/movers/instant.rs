@@ -55,7 +55,7 @@ fn fill(dev: &mut Dev) {
 }
 
 #[test]
-fn a_volume_is_used_while_it_is_filled() {
+fn instant_restore_volume_is_usable_while_it_is_filled() {
     let (mut dev, mut model) = backed_up(" --encrypt");
     let dev = &mut dev;
     says(dev, 0, RESTORE, "is usable");

@@ -21,12 +21,12 @@ const COUNTER_AT: u64 = AT + 3 * SECTOR_BYTES as u64;
 const BACKOFF_MAX: Duration = Duration::from_micros(200);
 
 #[test]
-fn no_value_of_a_short_count_is_won_twice() {
+fn short_counter_run_has_one_winner_per_value() {
     count(1, 2, 100);
 }
 
 #[test]
-fn no_value_up_to_40000_is_won_twice() {
+fn counter_run_to_40000_has_one_winner_per_value() {
     count(3, 10, 1000);
 }
 

@@ -71,7 +71,7 @@ fn another_vm_starts_and_writes(dev: &Dev) {
 }
 
 #[test]
-fn memory_without_a_page_ends_only_its_connection() {
+fn unbacked_guest_memory_closes_only_its_connection() {
     let dev = start();
     let mut guest = Connection::open(&dev.socket(), "good").unwrap();
     let mut attack = |file: &OwnedFd, spoil: &dyn Fn()| {
@@ -93,7 +93,7 @@ fn memory_without_a_page_ends_only_its_connection() {
 }
 
 #[test]
-fn a_full_eventfd_holds_up_nobody() {
+fn full_eventfd_blocks_no_other_client() {
     let dev = start();
     let hypervisor = Hypervisor::sharing(&dev, &memory(MIB, MemfdFlags::empty()).unwrap(), MIB);
     let call = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).unwrap();

@@ -54,7 +54,7 @@ fn nodes_and_exports_refuse_the_cluster_key() {
 }
 
 #[test]
-fn a_service_writes_through_no_link() {
+fn service_does_not_write_through_links() {
     let dir = new_cluster();
     let victim = dir.path().join("victim");
     fs::write(&victim, "precious\n").unwrap();
@@ -77,7 +77,7 @@ fn a_service_writes_through_no_link() {
 }
 
 #[test]
-fn free_text_steers_no_terminal_and_forges_no_line() {
+fn free_text_cannot_inject_terminal_escapes_or_lines() {
     let dev = start();
     let runtime = runtime();
     let client = MetaClient::of(&mallory(&dev, "hypervisor,node"));

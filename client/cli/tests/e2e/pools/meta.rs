@@ -19,7 +19,7 @@ use crate::attacks::flood;
 use crate::support::cluster::says;
 
 #[test]
-fn the_open_calls_of_a_key_have_a_bound_and_a_deadline() {
+fn concurrent_calls_per_key_have_limit_and_deadline() {
     let dev = start();
     let runtime = runtime();
     let credential = mallory(&dev, "observer");
@@ -70,7 +70,7 @@ async fn make_events(client: &MetaClient, count: usize) {
 }
 
 #[test]
-fn a_flood_of_events_pushes_out_nobody_elses_and_no_deletion() {
+fn event_flood_evicts_no_foreign_event_and_no_deletion_event() {
     let dev = start();
     let runtime = runtime();
     let client = MetaClient::of(&mallory(&dev, "provisioner"));

@@ -121,7 +121,7 @@ impl Hypervisor {
 }
 
 #[test]
-fn frames_that_trickle_hold_only_their_keys_share_and_the_log_names_it() {
+fn trickling_frames_hold_only_their_key_share_and_are_logged() {
     let dev = start();
     let mallory = Hypervisor::new(&dev);
     let mut guest = Connection::open(&dev.socket(), "good").unwrap();

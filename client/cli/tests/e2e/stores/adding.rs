@@ -50,7 +50,7 @@ fn store_add_creates_a_store_on_one_host_and_joins_it_on_another() {
 }
 
 #[test]
-fn a_server_that_needs_the_bucket_in_the_host_name_says_so_and_gets_it() {
+fn virtual_hosted_style_is_suggested_when_required_and_used_on_request() {
     let (_dir, sh) = bare_host();
     let refusal = "<Error><Code>SecondLevelDomainForbidden</Code></Error>";
     let (proxy, requests) = serve(format!("403 Forbidden\r\n\r\n{refusal}"));
@@ -71,7 +71,7 @@ fn a_server_that_needs_the_bucket_in_the_host_name_says_so_and_gets_it() {
 }
 
 #[test]
-fn each_kind_of_request_works_with_the_bucket_in_the_host_name() {
+fn each_request_kind_works_with_virtual_hosted_style() {
     let Some(server) = Server::minio(false) else { return };
     server.create_bucket("bucket", true);
     let (_dir, sh) = bare_host();

@@ -170,7 +170,7 @@ fn a_locked_bucket_has_no_plaintext_and_survives_the_theft_of_its_secret() {
 }
 
 #[test]
-fn a_volume_goes_to_garage_and_comes_back() {
+fn volume_round_trips_through_garage_store() {
     let Some(server) = Server::garage().filter(|_| tools::available(&[("qemu-img", "qemu-utils")])) else {
         return;
     };

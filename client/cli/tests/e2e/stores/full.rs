@@ -33,7 +33,7 @@ fn used_mib(sh: &Shell, dir: &str) -> u64 {
 }
 
 #[test]
-fn a_store_warns_before_it_is_full_and_can_be_cured_at_100_percent() {
+fn store_warns_before_full_and_is_recoverable_at_100_percent() {
     let (mut dev, sh) = cluster("demo:8M");
     let path = dev.path().join("small");
     let Some(disk) = SmallDisk::mount(path.clone()) else {

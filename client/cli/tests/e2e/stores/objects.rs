@@ -61,14 +61,14 @@ async fn keeps_the_contract(store: &dyn ObjectStore) {
 }
 
 #[tokio::test]
-async fn a_directory_keeps_the_contract() {
+async fn directory_store_meets_object_store_contract() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("cairn-store"), "").unwrap();
     keeps_the_contract(&*connect(&format!("[stores.s]\nurl = 'file://{}'", dir.path().display())).await).await;
 }
 
 #[tokio::test]
-async fn garage_keeps_the_contract_without_versions() {
+async fn garage_meets_object_store_contract_without_versions() {
     let Some(server) = Server::garage() else { return };
     server.create_bucket("bucket", false);
     let store = connect(&server.section("s", "bucket")).await;
@@ -77,7 +77,7 @@ async fn garage_keeps_the_contract_without_versions() {
 }
 
 #[tokio::test]
-async fn minio_keeps_the_contract_and_no_flood_hides_an_oldest_version() {
+async fn minio_meets_object_store_contract_and_flood_hides_no_oldest_version() {
     let Some(server) = Server::minio(false) else { return };
     server.create_bucket("bucket", true);
     let put = |path: &str, text| server.request("PUT", &format!("bucket/{path}"), &["-d", text]).unwrap();

@@ -13,7 +13,7 @@ const LIST: &str = "cairn backup list --url file://$PWD/nas --key backup.kek";
 const CONFIGURE: &str = r#"printf '[stores.nas]\nurl = "file://%s/nas"\n' "$PWD" >>cairn.toml"#;
 
 #[test]
-fn only_init_makes_a_store_and_only_where_nothing_is() {
+fn only_init_creates_a_store_and_only_in_empty_location() {
     let (_dir, sh) = host("");
     sh.fails("cairn store init nas --yes", 2, "no section [stores.nas]");
     sh.ok(CONFIGURE);
@@ -68,7 +68,7 @@ fn after_a_rekey_only_the_new_key_opens_the_store() {
 }
 
 #[test]
-fn a_refusal_has_the_words_of_the_server_and_never_the_secret() {
+fn refusal_quotes_server_message_but_never_the_secret() {
     let Some(server) = Server::minio(true).filter(|_| tools::available(&[("faketime", "faketime")])) else {
         return;
     };
@@ -110,7 +110,7 @@ fn a_refusal_has_the_words_of_the_server_and_never_the_secret() {
 }
 
 #[test]
-fn a_busy_server_is_asked_again_and_a_strange_one_is_not_believed() {
+fn busy_server_is_retried_and_invalid_response_is_rejected() {
     let (_dir, sh) = host("");
     let fails = |answers: Vec<(u16, String)>, code, words| {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -110,7 +110,7 @@ fn check_xml(attached: &serde_json::Value, dir: &Path) {
 }
 
 #[test]
-fn the_line_of_the_guide_starts_with_65_cpus_and_mistakes_get_their_cure() {
+fn guide_command_line_starts_with_65_cpus_and_mistakes_get_advice() {
     if !tools::available(&[("qemu-system-x86_64", "qemu-system-x86")]) {
         return;
     }

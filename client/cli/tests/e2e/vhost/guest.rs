@@ -22,7 +22,7 @@ fn boot(guest: &Guest, socket: &Path, awaits_another: bool) -> Vm {
 const OTHER_BUILD: &str = "CAIRN_OTHER_BUILD";
 
 #[test]
-fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
+fn guest_keeps_working_while_export_is_killed_and_replaced_ten_times() {
     let Some(guest) = Guest::new() else { return };
     let mut dev = start(&["demo:64M"]);
     let mut vm = boot(&guest, &dev.vhost_socket("demo"), false);

@@ -53,7 +53,7 @@ fn starts(dev: &Dev, volume: &str) -> bool {
 }
 
 #[test]
-fn a_domain_gets_its_sockets_unasked_and_is_known_by_name_until_after_its_death() {
+fn domain_gets_sockets_automatically_and_its_name_outlives_it() {
     if !tools::available(&[("qemu-system-x86_64", "qemu-system-x86")]) {
         return;
     }
@@ -106,7 +106,7 @@ fn a_domain_gets_its_sockets_unasked_and_is_known_by_name_until_after_its_death(
 }
 
 #[test]
-fn a_snapshot_is_cut_between_freeze_and_thaw_or_says_why_not() {
+fn snapshot_is_taken_between_freeze_and_thaw_or_reports_why_not() {
     let dev = start(&["demo:16M", "log:16M"]);
     let _export = start_export(&dev);
     let take = |names: &[&str]| json(&dev, &[&["snapshot", "create", "--freeze"], names].concat())["snapshots"].clone();

@@ -93,7 +93,7 @@ fn a_client_without_tls_or_without_rights_gets_only_refusals() {
 }
 
 #[test]
-fn nothing_that_was_sent_before_tls_counts_within_it() {
+fn data_sent_before_starttls_is_ignored_within_tls() {
     let injected = [FLAGS, &option(5, b""), &option(7, GO_DISK)].concat();
     let (_, end) = run_on(&mut Handshake::with_tls(TlsMode::Required), &injected, 4096);
     assert_eq!(end, Some(HandshakeAction::Close(CloseReason::PlainAfterStartTls)));
@@ -112,7 +112,7 @@ fn nothing_that_was_sent_before_tls_counts_within_it() {
 
 /// Every number of it is written out from the protocol's description.
 #[test]
-fn a_modern_client_byte_for_byte() {
+fn modern_handshake_matches_spec_byte_for_byte() {
     let mut input = Vec::new();
     input.extend(b"\0\0\0\x03");
     input.extend(b"IHAVEOPT\0\0\0\x08\0\0\0\0");
@@ -144,7 +144,7 @@ fn a_modern_client_byte_for_byte() {
 }
 
 #[test]
-fn bytes_behind_the_handshake_are_kept_for_the_transmission() {
+fn bytes_after_handshake_are_kept_for_transmission() {
     let mut handshake = Handshake::new();
     let input = [FLAGS, &option(option::EXPORT_NAME, b"disk"), b"rest"].concat();
     handshake.receive(&input);
@@ -197,7 +197,7 @@ fn exports_are_listed_and_info_does_not_end_the_handshake() {
 }
 
 #[test]
-fn what_can_not_be_done_is_refused_and_the_client_may_go_on() {
+fn unsupported_option_is_refused_and_handshake_continues() {
     use option_reply::{ACK, ERR_INVALID, ERR_TOO_BIG, ERR_UNKNOWN, ERR_UNSUP, META_CONTEXT};
     let cases: [(u32, &[u8], &[u32]); 15] = [
         (99, b"data", &[ERR_UNSUP]),
@@ -292,7 +292,7 @@ fn other_protocols_are_disconnected_with_a_reason() {
 
 proptest! {
     #[test]
-    fn garbage_neither_panics_nor_piles_up(
+    fn garbage_handshake_neither_panics_nor_accumulates(
         flags in prop::bool::ANY,
         options in prop::collection::vec(
             (0u32..12, prop::collection::vec(any::<u8>(), 0..40), prop::option::weighted(0.1, any::<u32>())), 0..12),

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_information_request_is_read_as_written() {
+    fn info_request_round_trips() {
         let data = b"\0\0\0\x03abc\0\x02\0\x01\0\x03";
         let request = InfoRequest::parse(data).unwrap();
         assert_eq!(request.name, "abc");
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_read_as_written() {
+    fn context_queries_round_trip() {
         let data = b"\0\0\0\x01v\0\0\0\x02\0\0\0\x05base:\0\0\0\0";
         let request = MetaContextRequest::parse(data).unwrap();
         assert_eq!((request.name, request.queries), ("v", vec!["base:", ""]));
@@ -110,7 +110,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_refused_or_read(data in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn garbage_options_are_rejected_or_parsed_without_panic(data in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = InfoRequest::parse(&data);
             if let Ok(request) = MetaContextRequest::parse(&data) {
                 prop_assert!(request.queries.len() * 4 <= data.len());

@@ -103,7 +103,7 @@ fn errno(mut reply: &[u8]) -> u32 {
 
 /// Every number of it is written out from the protocol's description.
 #[test]
-fn a_session_with_simple_replies_byte_for_byte() {
+fn simple_reply_session_matches_spec_byte_for_byte() {
     let mut t = start(false, TransmissionLimits::default());
     let mut write = b"\x25\x60\x95\x13\0\x01\0\x01cookie-1\0\0\0\0\0\0\x02\0\0\0\x02\0".to_vec();
     write.extend([7; 512]);
@@ -133,7 +133,7 @@ fn a_session_with_simple_replies_byte_for_byte() {
 }
 
 #[test]
-fn a_session_with_structured_replies_byte_for_byte() {
+fn structured_reply_session_matches_spec_byte_for_byte() {
     let mut t = start(true, TransmissionLimits::default());
     let read = b"\x25\x60\x95\x13\0\0\0\0cookie-1\0\0\0\0\0\0\x10\0\0\0\x30\0";
     let data = Bytes::from(vec![5; 4096]);
@@ -193,7 +193,7 @@ fn a_session_with_structured_replies_byte_for_byte() {
 }
 
 #[test]
-fn looking_for_one_extent_costs_what_is_found() {
+fn single_extent_query_cost_is_proportional_to_result() {
     let mut t = start(true, TransmissionLimits::default());
     let mut asked = |found: u64| {
         let request = request(command_flag::REQ_ONE, command::BLOCK_STATUS, 1, 0, SIZE as u32);
@@ -298,7 +298,7 @@ fn bad_requests_get_their_error_and_the_next_request_is_understood() {
 }
 
 #[test]
-fn zeroes_and_trims_reach_the_volume_as_they_were_meant() {
+fn zeroes_and_trims_map_to_correct_volume_operations() {
     let mut t = start(true, TransmissionLimits::default());
     let op = |t: &mut Transmission, flags, kind, offset, length| {
         let inputs = feed(t, &mut &request(flags, kind, 3, offset, length)[..], 28);
@@ -404,7 +404,7 @@ fn another_protocol_ends_the_connection_and_a_huge_payload_takes_no_memory() {
 }
 
 #[test]
-fn a_refused_payload_goes_by_although_no_input_is_taken() {
+fn refused_payload_is_skipped_even_while_input_is_paused() {
     let mut t = start(false, TransmissionLimits::default());
     let header = request(0, command::WRITE, 1, SIZE, 1 << 20);
     assert!(feed(&mut t, &mut &header[..], usize::MAX).is_empty());
@@ -454,7 +454,7 @@ fn a_disconnect_waits_for_what_is_in_flight() {
 }
 
 #[test]
-fn an_exhausted_connection_is_not_read_until_answers_are_written() {
+fn exhausted_connection_is_not_read_until_replies_are_written() {
     let limits = TransmissionLimits {
         requests: 2,
         bytes: 8192,
@@ -563,7 +563,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     /// However the bytes are cut, the same operations come out, with their payloads, and every request gets one reply.
     #[test]
-    fn requests_survive_any_cut(
+    fn requests_parse_across_any_split(
         steps in prop::collection::vec(step(), 1..12), cut in 1usize..30_000, structured in any::<bool>(),
         requests in 1usize..5, bytes in 0u64..50_000,
     ) {

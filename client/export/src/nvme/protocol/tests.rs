@@ -164,7 +164,7 @@ impl Bench {
 }
 
 #[test]
-fn writes_arrive_intact_however_the_stream_is_cut() {
+fn writes_arrive_intact_across_any_stream_split() {
     let content = Vec::from_iter((0..16_384).map(|index| (index % 251) as u8));
     let stream = [
         transfer_command(nvm::WRITE, 8, 32),
@@ -382,7 +382,7 @@ fn an_optimized_controller_is_active_only_after_a_challenge() {
 }
 
 #[test]
-fn a_silent_host_expires() {
+fn unresponsive_host_times_out() {
     let mut bench = Bench::new();
     assert!(bench.controller.tick(Time::ZERO + Duration::from_secs(6)));
     assert!(!bench.controller.tick(Time::ZERO + Duration::from_secs(8)));

@@ -24,7 +24,7 @@ async fn until_served(meta: &Meta, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_is_away_keeps_no_other_away_and_is_served_when_it_is_back() {
+async fn missing_disk_blocks_no_other_disk_and_is_served_on_return() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);

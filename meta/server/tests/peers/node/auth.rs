@@ -7,8 +7,8 @@ use super::*;
 
 for_each_engine!(
     async:
-    wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_message,
-    unauthenticated_peers_get_few_places_few_bytes_and_little_time,
+    wrong_certificates_stolen_capabilities_and_revoked_keys_are_rejected_with_message,
+    unauthenticated_peers_have_connection_byte_and_time_limits,
 );
 
 fn member(key: &ClusterKey, claims: &Claims) -> Identity {
@@ -21,7 +21,7 @@ fn assert_refused(answer: &Message, words: &str) {
     assert!(matches!(answer, Message::Failed(failed) if is_it(failed)), "{answer:?}");
 }
 
-async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_message(engine: IoEngineSetting) {
+async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_rejected_with_message(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let config = config_with(engine, dir.path(), &meta.address);
@@ -65,7 +65,7 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
     meta.running.stop().await;
 }
 
-async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time(engine: IoEngineSetting) {
+async fn unauthenticated_peers_have_connection_byte_and_time_limits(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);

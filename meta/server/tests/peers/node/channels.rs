@@ -5,9 +5,9 @@ use super::*;
 
 for_each_engine!(
     async:
-    each_channel_has_its_own_device_its_own_rights_and_its_own_end,
+    channels_have_independent_device_rights_and_lifetime,
     a_full_backlog_ends_only_the_channel_that_adds_to_it,
-    requests_that_wait_for_memory_or_for_their_reader_are_all_answered,
+    requests_blocked_on_memory_or_slow_reader_all_get_responses,
     the_only_device_of_a_node_serves_the_connection_itself,
 );
 
@@ -15,7 +15,7 @@ fn fails(answer: &Message, kind: FailureKind) -> bool {
     matches!(answer, Message::Failed(failed) if failed.kind == kind)
 }
 
-async fn each_channel_has_its_own_device_its_own_rights_and_its_own_end(engine: IoEngineSetting) {
+async fn channels_have_independent_device_rights_and_lifetime(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let pair = Pair::start(engine, dir.path(), |_| ()).await;
     let mut client = shared(pair.address, &pair.whom);
@@ -64,7 +64,7 @@ async fn a_full_backlog_ends_only_the_channel_that_adds_to_it(engine: IoEngineSe
     pair.stop().await;
 }
 
-async fn requests_that_wait_for_memory_or_for_their_reader_are_all_answered(engine: IoEngineSetting) {
+async fn requests_blocked_on_memory_or_slow_reader_all_get_responses(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let pair = Pair::start(engine, dir.path(), |config| {
         config.limits.driver.receive_bytes = BLOCK_BYTES

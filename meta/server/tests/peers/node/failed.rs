@@ -9,9 +9,9 @@ use super::*;
 
 for_each_engine!(
     async:
-    a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_opened_anew,
-    a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port,
-    a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again,
+    device_with_failing_writes_stays_readable_and_reopens_on_recovery,
+    device_is_reopened_on_its_port_after_thread_panic,
+    node_survives_rejection_of_its_only_device_and_retries,
 );
 
 fn disk(path: &Path, takes_writes: bool) -> File {
@@ -40,7 +40,7 @@ async fn until_served(address: SocketAddr, whom: Whom) {
     panic!("it was not opened anew within a minute");
 }
 
-async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_opened_anew(engine: IoEngineSetting) {
+async fn device_with_failing_writes_stays_readable_and_reopens_on_recovery(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);
@@ -75,7 +75,7 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
     meta.running.stop().await;
 }
 
-async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port(engine: IoEngineSetting) {
+async fn device_is_reopened_on_its_port_after_thread_panic(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);
@@ -93,7 +93,7 @@ async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port(eng
     meta.running.stop().await;
 }
 
-async fn a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again(engine: IoEngineSetting) {
+async fn node_survives_rejection_of_its_only_device_and_retries(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);

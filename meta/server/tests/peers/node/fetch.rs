@@ -9,9 +9,9 @@ use super::*;
 
 for_each_engine!(
     async:
-    what_one_device_lacks_it_reads_from_another_one,
-    a_device_that_is_not_there_or_says_nothing_is_not_waited_for,
-    nonsense_from_another_device_ends_its_connection_only,
+    device_fetches_missing_blocks_from_peer,
+    fetch_does_not_wait_for_absent_or_unresponsive_device,
+    garbage_from_peer_device_closes_only_its_connection,
 );
 
 /// A node with two devices, and who they are.
@@ -121,7 +121,7 @@ fn kind(message: &Message) -> Option<FailureKind> {
     }
 }
 
-async fn what_one_device_lacks_it_reads_from_another_one(engine: IoEngineSetting) {
+async fn device_fetches_missing_blocks_from_peer(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let pair = Pair::start(engine, dir.path(), |_| ()).await;
     let mut source = pair.attached(0);
@@ -156,7 +156,7 @@ async fn what_one_device_lacks_it_reads_from_another_one(engine: IoEngineSetting
     pair.stop().await;
 }
 
-async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for(engine: IoEngineSetting) {
+async fn fetch_does_not_wait_for_absent_or_unresponsive_device(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let pair = Pair::start(engine, dir.path(), |config| {
         config.limits.host.fetch_connect_timeout = Duration::from_millis(300);
@@ -202,7 +202,7 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for(engine: Io
     pair.stop().await;
 }
 
-async fn nonsense_from_another_device_ends_its_connection_only(engine: IoEngineSetting) {
+async fn garbage_from_peer_device_closes_only_its_connection(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let pair = Pair::start(engine, dir.path(), |_| ()).await;
     let mut target = pair.attached(1);

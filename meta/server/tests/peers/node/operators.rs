@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_operator_says_of_a_write_cache_is_told_to_meta() {
+async fn write_cache_setting_is_reported_to_meta() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);
@@ -22,7 +22,7 @@ async fn what_the_operator_says_of_a_write_cache_is_told_to_meta() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_has_a_device_verified_and_learns_of_its_damage() {
+async fn operator_scrub_reports_device_damage() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let config = config(dir.path(), &meta.address);
@@ -69,7 +69,7 @@ async fn an_operator_has_a_device_verified_and_learns_of_its_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_space_of_a_deleted_volume_comes_back() {
+async fn space_of_deleted_volume_is_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);

@@ -4,15 +4,15 @@ use super::*;
 
 for_each_engine!(
     async:
-    a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta,
-    whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices,
-    who_is_slow_on_purpose_is_cut_off,
-    who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others,
+    acknowledged_writes_survive_node_restart_without_meta,
+    garbage_closes_only_the_senders_connection,
+    deliberately_slow_client_is_disconnected,
+    client_stalled_mid_write_does_not_starve_others_of_memory,
     a_newer_holder_fences_the_older_one,
-    many_requests_at_once_are_all_answered_and_counted,
+    concurrent_requests_all_get_responses_and_are_counted,
 );
 
-async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta(engine: IoEngineSetting) {
+async fn acknowledged_writes_survive_node_restart_without_meta(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
@@ -51,7 +51,7 @@ async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_m
     assert!(local.is_closed());
 }
 
-async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices(engine: IoEngineSetting) {
+async fn garbage_closes_only_the_senders_connection(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config_with(engine, dir.path(), &meta.address)).await;
@@ -133,7 +133,7 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices(eng
     meta.running.stop().await;
 }
 
-async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
+async fn deliberately_slow_client_is_disconnected(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);
@@ -183,7 +183,7 @@ async fn who_is_slow_on_purpose_is_cut_off(engine: IoEngineSetting) {
     meta.running.stop().await;
 }
 
-async fn who_stalls_in_the_middle_of_a_write_keeps_no_memory_from_others(engine: IoEngineSetting) {
+async fn client_stalled_mid_write_does_not_starve_others_of_memory(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);
@@ -218,7 +218,7 @@ async fn a_newer_holder_fences_the_older_one(engine: IoEngineSetting) {
     meta.running.stop().await;
 }
 
-async fn many_requests_at_once_are_all_answered_and_counted(engine: IoEngineSetting) {
+async fn concurrent_requests_all_get_responses_and_are_counted(engine: IoEngineSetting) {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config_with(engine, dir.path(), &meta.address);

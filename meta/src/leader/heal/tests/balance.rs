@@ -172,7 +172,7 @@ fn new_devices_fill_up_and_no_replica_moves_twice() {
 }
 
 #[test]
-fn balancing_keeps_the_racks_apart_and_says_so() {
+fn balancing_keeps_rack_separation_and_reports_it() {
     let mut story = Story::filled(&["a", "b", "c"], 20);
     story.add("a");
     assert_eq!(
@@ -241,7 +241,7 @@ fn replicas_that_have_moved_away_count_as_writable_until_they_are_freed() {
 }
 
 #[test]
-fn replicas_leave_a_closed_device_against_the_weights_and_do_not_come_back() {
+fn replicas_leave_closed_device_despite_weights_and_do_not_return() {
     let mut story = Story::filled(&[""; 3], 29);
     assert_eq!(story.fixture.refused(create("w", GIB)), Code::NoSpace);
     story.add("");
@@ -263,7 +263,7 @@ fn a_single_replica_does_not_move_back_before_its_new_device_has_reported_its_sp
 }
 
 #[test]
-fn moves_end_for_a_pause_and_for_a_repair() {
+fn moves_stop_for_pause_and_for_repair() {
     let mut story = Story::filled(&[""; 3], 20);
     story.add("");
     for (is_paused, moves) in [
@@ -291,7 +291,7 @@ fn moves_end_for_a_pause_and_for_a_repair() {
 }
 
 #[test]
-fn an_ejected_replica_on_a_full_device_is_rebuilt_when_the_explanation_finds_a_place() {
+fn ejected_replica_on_full_device_is_rebuilt_once_a_target_exists() {
     let mut story = Story::filled(&[""; 3], 1);
     story.add("");
     story.set(4, 0, None);
@@ -358,7 +358,7 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
 }
 
 #[test]
-fn the_forecast_follows_the_usual_day() {
+fn forecast_follows_typical_daily_growth() {
     let mut state = Fixture::new(1).0;
     let forecasts = Vec::from_iter((1..).zip([10, 20, 30, 700, 710]).map(|(day, gib)| {
         let time_ms = day * 86_400_000;
@@ -457,7 +457,7 @@ fn empty_replicas_stay_where_they_cannot_fill_a_device() {
 }
 
 #[test]
-fn room_is_expected_only_while_a_move_can_make_some() {
+fn free_space_is_expected_only_while_a_move_can_create_it() {
     let mut story = Story::filled(&["a", "b", "c"], 31);
     story.pass(15);
     assert!(story.room().iter().all(|room| *room == Room::Exhausted));

@@ -57,7 +57,7 @@ fn a_guest_dies_with_its_holder_and_a_repair_worker_does_not_prolong_that() {
 }
 
 #[test]
-fn a_guest_without_a_holder_counts_from_the_release_and_the_election_whoever_probes() {
+fn dead_guest_timer_without_holder_runs_from_release_or_election_despite_probes() {
     let (mut story, generation) = Story::with_device();
     assert!(!story.is_dead_after(2 * DEAD_AFTER_S, Some(generation)));
     story.detach(true);

@@ -76,7 +76,7 @@ fn drops(story: &mut Story, number: u8) -> bool {
 }
 
 #[test]
-fn who_comes_back_late_takes_a_place_once_if_blocks_may_be_lost() {
+fn late_returning_device_rejoins_once_if_blocks_may_be_lost() {
     let mut story = with_one_back();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3), "it may have what the others have lost");
@@ -101,7 +101,7 @@ fn who_comes_back_late_takes_a_place_once_if_blocks_may_be_lost() {
 }
 
 #[test]
-fn a_copy_that_came_late_is_dropped_only_when_nothing_is_lost() {
+fn late_replica_is_dropped_only_when_no_block_is_lost() {
     let mut story = with_one_back();
     assert!(drops(&mut story, 3));
     damage(&mut story, true);
@@ -116,7 +116,7 @@ fn a_copy_that_came_late_is_dropped_only_when_nothing_is_lost() {
 }
 
 #[test]
-fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_lost_blocks() {
+fn drained_device_keeps_replica_until_compared_with_group_that_lost_blocks() {
     let mut story = with_one_back();
     let device = device(3);
     let drain = true;
@@ -138,7 +138,7 @@ fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_l
 }
 
 #[test]
-fn a_copy_is_not_kept_for_its_own_damage() {
+fn replica_is_not_retained_because_of_its_own_damage() {
     let mut story = with_one_back();
     let state = &story.fixture.0;
     let node = state.devices()[&device(3)].node;
@@ -149,7 +149,7 @@ fn a_copy_is_not_kept_for_its_own_damage() {
 }
 
 #[test]
-fn a_new_leader_keeps_what_may_be_needed_until_it_has_heard_of_damage() {
+fn new_leader_keeps_possibly_needed_replicas_until_damage_reports_arrive() {
     let mut story = with_one_back();
     story.view.reset(story.now);
     assert!(!drops(&mut story, 3));
@@ -158,7 +158,7 @@ fn a_new_leader_keeps_what_may_be_needed_until_it_has_heard_of_damage() {
 }
 
 #[test]
-fn a_new_leader_moves_no_replica_back_because_a_member_is_silent() {
+fn new_leader_moves_no_replica_back_for_an_unresponsive_member() {
     let mut story = with_one_back();
     story.dies(1);
     story.view.reset(story.now);
@@ -170,7 +170,7 @@ fn a_new_leader_moves_no_replica_back_because_a_member_is_silent() {
 }
 
 #[test]
-fn a_replaced_copy_stays_until_a_quorum_has_the_configuration_without_it() {
+fn replaced_replica_stays_until_quorum_has_configuration_without_it() {
     let mut story = with_one_back();
     let current = story.group().epoch;
     let last = Epoch(current.0 - 1);

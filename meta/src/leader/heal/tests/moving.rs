@@ -32,7 +32,7 @@ fn left_on(story: &Story, number: u8) -> usize {
 }
 
 #[test]
-fn a_node_that_is_drained_loses_its_copies_one_by_one_and_gets_no_new_ones() {
+fn drained_node_loses_replicas_one_by_one_and_gets_no_new_ones() {
     let mut story = Story::new();
     story.attach(1, false);
     drain(&mut story, 2, true).unwrap();
@@ -67,7 +67,7 @@ fn a_node_that_is_drained_loses_its_copies_one_by_one_and_gets_no_new_ones() {
 }
 
 #[test]
-fn a_node_is_not_drained_where_its_copies_have_no_place() {
+fn drain_is_refused_if_replicas_have_no_target() {
     let mut story = Story::new();
     for number in [4, 5] {
         drain(&mut story, number, true).unwrap();
@@ -85,7 +85,7 @@ fn a_node_is_not_drained_where_its_copies_have_no_place() {
 }
 
 #[test]
-fn a_drain_that_is_ended_leaves_copies_where_they_are() {
+fn cancelled_drain_leaves_replicas_in_place() {
     let mut story = Story::new();
     story.attach(1, false);
     drain(&mut story, 2, true).unwrap();
@@ -103,7 +103,7 @@ fn a_drain_that_is_ended_leaves_copies_where_they_are() {
 
 /// Device 1 was away when device 4 was ready to take the place of 2, which was needed still.
 #[test]
-fn it_is_known_which_copy_is_to_go_while_there_is_one_too_many() {
+fn outgoing_replica_is_tracked_while_group_has_one_extra() {
     let mut story = Story::new();
     story.attach(1, false);
     drain(&mut story, 2, true).unwrap();
@@ -130,7 +130,7 @@ fn it_is_known_which_copy_is_to_go_while_there_is_one_too_many() {
 }
 
 #[test]
-fn who_takes_a_place_is_replaced_when_it_is_lost_and_nobody_moves_while_a_copy_is_missing() {
+fn lost_spare_is_replaced_and_no_move_starts_while_degraded() {
     let mut story = Story::new();
     story.attach(1, false);
     drain(&mut story, 2, true).unwrap();
@@ -159,7 +159,7 @@ fn who_takes_a_place_is_replaced_when_it_is_lost_and_nobody_moves_while_a_copy_i
 }
 
 #[test]
-fn a_move_whose_target_is_lost_begins_anew_towards_the_host_that_the_copy_leaves() {
+fn move_with_lost_target_restarts_to_another_device_of_source_host() {
     let mut story = Story::new();
     story.attach(1, false);
     let drain = DrainDevice {
@@ -240,7 +240,7 @@ fn the_only_replica_of_a_thin_volume_is_drained_to_a_device_smaller_than_the_vol
 }
 
 #[test]
-fn a_volume_that_nobody_holds_is_moved_by_a_repair_worker() {
+fn detached_volume_is_moved_by_repair_worker() {
     let mut story = Story::new();
     drain(&mut story, 2, true).unwrap();
     story.pass(3);
@@ -263,7 +263,7 @@ fn in_racks(story: &mut Story) {
 }
 
 #[test]
-fn a_copy_that_stands_too_close_to_another_moves_to_where_there_is_room_and_stays_there() {
+fn replica_violating_failure_domains_moves_once_to_free_space() {
     let mut story = Story::new();
     in_racks(&mut story);
     story.attach(1, false);
@@ -289,7 +289,7 @@ fn a_copy_that_stands_too_close_to_another_moves_to_where_there_is_room_and_stay
 }
 
 #[test]
-fn copies_do_not_follow_a_device_that_goes_to_and_fro_and_wait_for_all_repairs() {
+fn replicas_ignore_device_that_moves_back_and_forth_and_wait_for_repairs() {
     let mut story = Story::new();
     in_racks(&mut story);
     story.attach(1, false);
@@ -306,7 +306,7 @@ fn copies_do_not_follow_a_device_that_goes_to_and_fro_and_wait_for_all_repairs()
 }
 
 #[test]
-fn copies_are_spread_while_a_node_stays_empty_for_as_long_as_its_operator_likes() {
+fn replicas_are_spread_while_a_node_stays_drained_indefinitely() {
     let mut story = Story::new();
     in_racks(&mut story);
     story.attach(1, false);
@@ -319,7 +319,7 @@ fn copies_are_spread_while_a_node_stays_empty_for_as_long_as_its_operator_likes(
 }
 
 #[test]
-fn a_copy_that_is_to_move_when_the_repair_worker_takes_all_for_done_gets_it_once_more() {
+fn pending_move_restarts_repair_worker_that_considered_itself_done() {
     let mut story = Story::new();
     drain(&mut story, 2, true).unwrap();
     story.pass(3);
@@ -343,7 +343,7 @@ fn a_copy_that_is_to_move_when_the_repair_worker_takes_all_for_done_gets_it_once
 
 /// Of replicas that are on their way the others of their groups are lost, and they will never arrive.
 #[test]
-fn moves_that_lead_nowhere_do_not_keep_a_node_from_being_emptied() {
+fn stuck_moves_do_not_block_node_drain() {
     let mut story = Story::new();
     for number in [6, 7] {
         let more = node(&format!("n{number}"), [""; 3], vec![registration(device(number))]);
@@ -375,7 +375,7 @@ fn moves_that_lead_nowhere_do_not_keep_a_node_from_being_emptied() {
 
 /// Twelve volumes that could grow to the size of the device on which they take a quarter together.
 #[test]
-fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() {
+fn drain_needs_only_the_space_that_replicas_use() {
     for (used, free, is_possible) in [(10, 30, true), (10, 9, false), (40, 15, false), (40, 40, true)] {
         let mut story = Story::new();
         for number in 0..11 {
@@ -406,7 +406,7 @@ fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() 
 /// Both replicas acknowledge each write, so the one that is lost can't be ejected before another device has taken its
 /// place.
 #[test]
-fn where_all_replicas_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
+fn lost_replica_is_replaced_by_spare_when_quorum_is_all_replicas() {
     let mut story = Story::of(CreateVolume {
         settings: VolumeSettings {
             replicas: 2,
@@ -461,7 +461,7 @@ fn hear_refuses(story: &mut Story, refuses: bool) {
 }
 
 #[test]
-fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_says_so() {
+fn refusing_replica_that_cannot_be_ejected_moves_while_holder_reports_it() {
     let mut story = held_pair();
     let mut moving_after = |refuses| {
         hear_refuses(&mut story, refuses);
@@ -478,7 +478,7 @@ fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_say
 }
 
 #[test]
-fn the_operator_hears_that_a_copy_which_refuses_has_no_spare() {
+fn refusing_replica_without_spare_is_reported() {
     let mut story = held_pair();
     (3..=NODES).for_each(|node| story.dies(node));
     story.pass(10);
@@ -489,7 +489,7 @@ fn the_operator_hears_that_a_copy_which_refuses_has_no_spare() {
 }
 
 #[test]
-fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
+fn lost_replica_returning_before_replacement_stays_a_member() {
     let mut story = Story::of(CreateVolume {
         settings: VolumeSettings {
             replicas: 2,
@@ -508,7 +508,7 @@ fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
 
 /// The replica that leaves can't be exchanged: of those that would be in sync then too few answer.
 #[test]
-fn a_lost_copy_that_cannot_be_ejected_goes_before_one_that_is_to_leave_its_node() {
+fn lost_unejectable_replica_is_replaced_before_draining_one() {
     let mut story = Story::of(CreateVolume {
         settings: VolumeSettings {
             replicas: 2,
@@ -529,7 +529,7 @@ fn a_lost_copy_that_cannot_be_ejected_goes_before_one_that_is_to_leave_its_node(
 }
 
 #[test]
-fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
+fn lost_unejectable_replica_without_spare_is_reported() {
     let volume = CreateVolume {
         settings: VolumeSettings {
             write_quorum: 3,
@@ -555,7 +555,7 @@ fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
 
 /// With two hosts there is no other place for the second replica.
 #[test]
-fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
+fn reformatted_device_replaces_its_former_incarnation() {
     let mut story = Story::of(CreateVolume {
         settings: VolumeSettings {
             replicas: 2,
@@ -577,7 +577,7 @@ fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
 
 /// Node 4 has taken the place of node 2, which was needed still: another one was away.
 #[test]
-fn of_a_volume_that_nobody_holds_a_repair_worker_takes_the_copy_that_is_too_many() {
+fn repair_worker_removes_surplus_replica_of_detached_volume() {
     let mut story = Story::new();
     story.attach(1, false);
     drain(&mut story, 2, true).unwrap();

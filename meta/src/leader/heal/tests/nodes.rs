@@ -28,7 +28,7 @@ fn assert_replaced_after(story: &mut Story, seconds: u64) {
 }
 
 #[test]
-fn the_wait_goes_on_over_changes_of_the_leader_but_not_while_nobody_leads() {
+fn rebuild_timer_spans_leader_changes_but_pauses_without_leader() {
     let mut story = without_3();
     for _ in 0..3 {
         story.pass_with(None, 15);
@@ -43,7 +43,7 @@ fn the_wait_goes_on_over_changes_of_the_leader_but_not_while_nobody_leads() {
 }
 
 #[test]
-fn a_short_return_begins_the_wait_anew_also_for_the_next_leader() {
+fn brief_return_resets_rebuild_timer_for_next_leader_too() {
     let mut story = without_3();
     story.pass_with(None, 50);
     story.alive.push(3);
@@ -54,7 +54,7 @@ fn a_short_return_begins_the_wait_anew_also_for_the_next_leader() {
 }
 
 #[test]
-fn the_wait_for_a_node_in_maintenance_begins_when_that_ends() {
+fn rebuild_timer_starts_when_maintenance_ends() {
     let mut story = without_3();
     story
         .fixture
@@ -73,7 +73,7 @@ fn the_wait_for_a_node_in_maintenance_begins_when_that_ends() {
 }
 
 #[test]
-fn a_drained_device_gives_its_copy_away_and_a_dead_one_is_not_waited_for() {
+fn drained_device_is_evacuated_and_dead_one_is_not_waited_for() {
     let drain = DrainDevice {
         device: device(3),
         drain: true,
@@ -94,7 +94,7 @@ fn a_drained_device_gives_its_copy_away_and_a_dead_one_is_not_waited_for() {
 }
 
 #[test]
-fn a_member_that_lacks_blocks_is_no_whole_copy() {
+fn member_missing_blocks_is_not_a_healthy_replica() {
     let mut story = Story::new();
     let progress = Progress {
         connected: true,

@@ -23,7 +23,7 @@ fn created_short() -> (Story, GroupId) {
 }
 
 #[test]
-fn the_first_device_that_returns_gets_the_missing_copy_at_once() {
+fn first_returning_device_gets_missing_replica_immediately() {
     for returns in [4, 5] {
         let (mut story, id) = created_short();
         story.alive.push(returns);

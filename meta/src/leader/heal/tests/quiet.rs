@@ -100,7 +100,7 @@ impl Story {
 }
 
 #[test]
-fn a_new_leader_whose_answers_are_lost_fences_nobody() {
+fn new_leader_with_lost_responses_fences_nobody() {
     let is_fenced = |planted| {
         let mut story = Story::new();
         let mut sender = HeldSender::default();
@@ -124,7 +124,7 @@ fn a_new_leader_whose_answers_are_lost_fences_nobody() {
 }
 
 #[test]
-fn a_list_travels_once_in_pages_and_then_only_its_changes() {
+fn list_is_sent_once_in_pages_then_as_deltas() {
     let mut story = Story::with_held(10);
     let mut sender = HeldSender::default();
     let last = HELD_VOLUMES_MAX as u64 + 10;
@@ -205,7 +205,7 @@ fn a_digest_does_not_hide_a_dead_guest_if_dead_after_is_short() {
 }
 
 #[test]
-fn a_digest_hides_neither_news_nor_a_late_report() {
+fn digest_hides_neither_changes_nor_late_report() {
     let mut story = Story::with_held(2);
     let sum = |story: &mut Story| story.view.handle_digest("", CLIENT, 0, story.now);
     story.report(None, 0);
@@ -236,7 +236,7 @@ fn a_digest_does_not_hide_the_new_key_of_a_node() {
 }
 
 #[test]
-fn a_quiet_second_visits_no_volume_and_dead_guests_are_found_in_parts() {
+fn idle_tick_visits_no_volume_and_dead_guest_scan_is_incremental() {
     let mut story = Story::with_held(10_000);
     assert_eq!(story.visits(|story| story.pass_with_digest(10_000, 70)), 0);
     for _ in 0..90 {
@@ -246,7 +246,7 @@ fn a_quiet_second_visits_no_volume_and_dead_guests_are_found_in_parts() {
 }
 
 #[test]
-fn much_trouble_is_visited_in_parts_and_the_worst_group_comes_first() {
+fn many_degraded_groups_are_visited_incrementally_worst_first() {
     const COUNT: u64 = 10_000;
     let mut story = Story::with_held(COUNT);
     let state = &mut story.fixture.0;

@@ -5,7 +5,7 @@ use super::*;
 const PAUSE: u64 = UNEQUAL_REPLICAS_PAUSE_MS / 1000;
 
 #[test]
-fn a_volume_that_was_given_back_with_unequal_replicas_is_cared_for_after_a_moment() {
+fn volume_released_with_unequal_replicas_gets_repair_worker_after_delay() {
     let mut story = Story::new();
     story.attach(1, false);
     story.pass_with(None, 20);
@@ -30,7 +30,7 @@ fn a_volume_that_was_given_back_with_unequal_replicas_is_cared_for_after_a_momen
 }
 
 #[test]
-fn a_repair_worker_that_ends_before_the_copies_are_equal_is_followed_by_another() {
+fn repair_worker_is_restarted_until_replicas_are_equal() {
     let mut story = Story::new();
     story.attach(1, false);
     story.detach(false);
@@ -51,7 +51,7 @@ fn a_repair_worker_that_ends_before_the_copies_are_equal_is_followed_by_another(
 }
 
 #[test]
-fn a_holder_that_dies_leaves_a_volume_that_is_cared_for_and_a_living_one_does_not() {
+fn dead_holder_triggers_repair_and_live_holder_does_not() {
     let mut story = Story::new();
     let generation = story.attach(1, false);
     for _ in 0..300 {
@@ -72,7 +72,7 @@ fn a_holder_that_dies_leaves_a_volume_that_is_cared_for_and_a_living_one_does_no
 }
 
 #[test]
-fn a_member_that_is_away_is_waited_for_before_copies_are_made_equal() {
+fn offline_member_is_awaited_before_replicas_are_reconciled() {
     let mut story = Story::new();
     story.attach(1, false);
     story.dies(2);
@@ -86,7 +86,7 @@ fn a_member_that_is_away_is_waited_for_before_copies_are_made_equal() {
 }
 
 #[test]
-fn a_new_leader_knows_of_it_too() {
+fn new_leader_knows_of_unequal_replicas() {
     let mut story = Story::new();
     story.attach(1, false);
     story.detach(false);
@@ -98,7 +98,7 @@ fn a_new_leader_knows_of_it_too() {
 }
 
 #[test]
-fn a_revoked_holder_is_fenced_although_a_member_is_away() {
+fn revoked_holder_is_fenced_although_a_member_is_offline() {
     use crate::state::access::tests::{apply, principal, revoke};
     let mut story = Story::new();
     story.dies(2);

@@ -128,7 +128,7 @@ fn being_raised() -> Rig {
 }
 
 #[test]
-fn a_raise_finishes_when_the_spares_of_the_leader_are_in_sync() {
+fn replica_increase_finishes_when_spares_are_in_sync() {
     let mut fixture = being_raised().fixture;
     let spares = group(&fixture).rebuilding;
     assert_eq!(spares.len(), 2);
@@ -144,7 +144,7 @@ fn a_raise_finishes_when_the_spares_of_the_leader_are_in_sync() {
 }
 
 #[test]
-fn a_raise_is_taken_back_without_its_holder() {
+fn replica_increase_can_be_reverted_without_holder() {
     let mut fixture = being_raised().fixture;
     fixture.apply(set(1)).unwrap();
     assert_eq!(volume(&fixture).replica_change, None);
@@ -180,7 +180,7 @@ fn a_release_confirms_only_with_equal_replicas() {
 }
 
 #[test]
-fn a_lower_quorum_is_described_first_and_used_last() {
+fn lower_quorum_is_put_in_descriptor_before_it_is_used() {
     let mut fixture = attached(3);
     fixture.apply(set(1)).unwrap();
     verify(&mut fixture);
@@ -207,7 +207,7 @@ fn a_lower_quorum_is_described_first_and_used_last() {
 }
 
 #[test]
-fn a_change_that_the_cluster_cannot_bear_is_refused_with_what_is_missing() {
+fn infeasible_replica_change_is_refused_with_what_is_missing() {
     let mut fixture = attached(3);
     assert_eq!(fixture.refused(set(0)), Code::InvalidArgument);
     let too_many = fixture.apply(set(4)).unwrap_err();
@@ -223,7 +223,7 @@ fn a_change_that_the_cluster_cannot_bear_is_refused_with_what_is_missing() {
 }
 
 #[test]
-fn a_lock_refuses_fewer_replicas_by_each_way() {
+fn lock_blocks_every_way_to_reduce_replicas() {
     let mut fixture = attached(3);
     fixture.apply(profile(3)).unwrap();
     fixture

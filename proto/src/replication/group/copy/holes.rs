@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_ends_before_the_last_block_of_a_range_says_nothing_of_it() {
+    fn list_ending_early_gives_no_result_for_the_range() {
         let data = state(Content::Data(Checksum(1)), 8);
         let page = page(&[(range(100, 10), data)], Some(199));
         let survey = HoleScan::of(Layer(0), range(100, 100), &page).unwrap();
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_out_of_order_or_without_progress_is_not_believed() {
+    fn unordered_or_non_advancing_hole_list_is_rejected() {
         let zero = state(Content::Zero, 7);
         let of = |runs: &[_], next| HoleScan::of(Layer(0), range(100, 100), &page(runs, next));
         assert_eq!(of(&[(range(120, 5), zero), (range(110, 5), zero)], None), None);

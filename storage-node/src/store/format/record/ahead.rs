@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_after_the_next_is_looked_for_where_it_may_stand_and_nowhere_else() {
+    fn next_but_one_record_is_searched_only_at_valid_locations() {
         let ahead = LogAhead {
             next: 10,
             run_left: 3,
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_outside_of_the_space_or_twice_in_it_is_refused() {
+    fn log_lookahead_outside_space_or_overlapping_is_rejected() {
         let ahead = LogAhead {
             next: 10,
             run_left: 3,

@@ -285,19 +285,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn records_come_back_as_they_were_written(record in record()) {
+    fn records_round_trip(record in record()) {
         prop_assert_eq!(decoded(&encoded(&record)), Ok(record));
     }
 
     #[test]
-    fn a_record_cut_short_is_refused(record in record(), part in 0.0..1.0f64) {
+    fn truncated_record_is_rejected(record in record(), part in 0.0..1.0f64) {
         let bytes = encoded(&record);
         let cut = (bytes.len() as f64 * part) as usize;
         prop_assert!(decoded(&bytes[..cut]).is_err());
     }
 
     #[test]
-    fn a_changed_record_is_refused_or_means_something_else(record in record(), at in any::<prop::sample::Index>(), bit in 0..8u8) {
+    fn modified_record_never_decodes_equal(record in record(), at in any::<prop::sample::Index>(), bit in 0..8u8) {
         let mut bytes = encoded(&record);
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
@@ -308,7 +308,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_without_panic(number in 0..24u8, mut bytes in vec(any::<u8>(), 4..600)) {
+    fn garbage_record_is_rejected_without_panic(number in 0..24u8, mut bytes in vec(any::<u8>(), 4..600)) {
         let len = bytes.len() as u16;
         bytes[0] = number;
         bytes[1] = 0;
@@ -319,7 +319,7 @@ proptest! {
     }
 
     #[test]
-    fn batches_come_back_and_no_flipped_bit_passes(
+    fn batches_round_trip_and_detect_bit_flips(
         records in vec(record(), 1..6),
         spare in 0..2usize,
         at in any::<prop::sample::Index>(),
@@ -342,14 +342,14 @@ proptest! {
     }
 
     #[test]
-    fn pages_of_garbage_are_no_batch(bytes in vec(any::<u8>(), 0..3 * BLOCK_BYTES)) {
+    fn garbage_pages_do_not_decode_as_batch(bytes in vec(any::<u8>(), 0..3 * BLOCK_BYTES)) {
         prop_assert!(BatchHeader::decode(&bytes, END).is_err());
         prop_assert_eq!(BatchHeader::peek(&bytes, header(vec![9]).device, END), None);
     }
 }
 
 #[test]
-fn a_first_page_tells_whose_it_is_where_it_belongs_and_which_commit_it_is() {
+fn first_page_identifies_owner_location_and_commit() {
     let header = header(vec![50, 60]);
     let (bytes, _) = header.encode(&[]);
     let first = &bytes[..BLOCK_BYTES];
@@ -403,7 +403,7 @@ fn every_flipped_bit_is_corruption_and_no_mix_of_whole_sectors_is() {
 }
 
 #[test]
-fn the_largest_requests_fit_two_pages_however_they_are_scattered() {
+fn largest_requests_fit_two_pages_at_any_fragmentation() {
     for blocks in [1, 2, 255, 256usize] {
         assert!(Record::data_bytes(blocks, blocks) <= body_capacity(1));
     }

@@ -214,7 +214,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn a_block_comes_back_as_it_was_written_and_nonsense_is_refused_without_panic(
+        fn change_block_round_trips_and_garbage_is_rejected_without_panic(
             changes in changes(), at in 0..BLOCK_BYTES, bit in 0..8u8,
         ) {
             let (block, crc) = encode_block(&changes);

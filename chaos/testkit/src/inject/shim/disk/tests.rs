@@ -38,7 +38,7 @@ fn solid(answer: Answer) -> u8 {
 }
 
 #[test]
-fn what_was_flushed_survives_every_cut_and_what_was_not_is_lost_by_some_seed() {
+fn flushed_data_survives_every_cut_and_unflushed_is_lost_for_some_seed() {
     let mut lost = 0;
     for seed in 0..20 {
         let mut disk = disk();
@@ -58,7 +58,7 @@ fn what_was_flushed_survives_every_cut_and_what_was_not_is_lost_by_some_seed() {
 }
 
 #[test]
-fn errors_strike_once_or_always_and_only_where_they_are_asked_for() {
+fn errors_fire_as_often_and_only_where_configured() {
     let mut disk = disk();
     assert!(done(write(&mut disk, 0, 1)));
     disk.add("read eio once".parse().unwrap()).unwrap();
@@ -82,7 +82,7 @@ fn errors_strike_once_or_always_and_only_where_they_are_asked_for() {
 }
 
 #[test]
-fn errors_at_a_rate_strike_about_that_often() {
+fn error_rate_matches_configuration() {
     let mut disk = disk();
     disk.add(Rule {
         when: When::OneIn(10),
@@ -94,7 +94,7 @@ fn errors_at_a_rate_strike_about_that_often() {
 }
 
 #[test]
-fn slow_requests_are_done_when_their_time_has_come() {
+fn slow_requests_complete_after_their_delay() {
     let mut disk = disk();
     disk.add("write delay 100".parse().unwrap()).unwrap();
     let start = now();
@@ -111,7 +111,7 @@ fn slow_requests_are_done_when_their_time_has_come() {
 }
 
 #[test]
-fn stuck_requests_wait_until_it_is_healed_or_its_power_is_cut() {
+fn stuck_requests_wait_until_heal_or_power_cut() {
     let mut disk = disk();
     disk.add("any stick".parse().unwrap()).unwrap();
     assert_eq!(write(&mut disk, 0, 5), None);
@@ -146,7 +146,7 @@ fn stuck_requests_wait_until_it_is_healed_or_its_power_is_cut() {
 }
 
 #[test]
-fn lost_writes_and_flushes_are_answered_as_if_they_were_done() {
+fn lost_writes_and_flushes_report_success() {
     let mut disk = disk();
     assert!(done(write(&mut disk, 0, 1)));
     disk.add("write lose once".parse().unwrap()).unwrap();
@@ -172,7 +172,7 @@ fn a_misdirected_write_lands_elsewhere() {
 }
 
 #[test]
-fn of_a_stale_write_one_sector_stays_as_it_was() {
+fn stale_write_leaves_one_sector_unchanged() {
     for offset in [4096, 4096 + 100] {
         let mut disk = disk();
         disk.add("write stale once".parse().unwrap()).unwrap();
@@ -196,7 +196,7 @@ fn of_a_stale_write_one_sector_stays_as_it_was() {
 }
 
 #[test]
-fn rot_flips_bits_for_good_where_data_is() {
+fn rot_permanently_flips_bits_in_written_data() {
     let mut disk = disk();
     assert!(done(write(&mut disk, 0, 0)));
     disk.add("read rot once".parse().unwrap()).unwrap();
@@ -210,7 +210,7 @@ fn rot_flips_bits_for_good_where_data_is() {
 }
 
 #[test]
-fn a_wiped_device_is_empty_and_a_swapped_one_is_the_other() {
+fn wipe_empties_device_and_swap_exchanges_contents() {
     let mut disk = disk();
     assert!(done(write(&mut disk, 0, 1)));
     let old = disk.swap(vec![8; BYTES]).unwrap();
@@ -232,7 +232,7 @@ fn requests_outside_of_the_device_fail() {
 }
 
 #[test]
-fn there_are_not_more_rules_than_allowed() {
+fn rule_count_is_bounded() {
     let mut disk = disk();
     let rule = Rule::always(None, Effect::Eio);
     for _ in 0..SHIM_RULES_MAX {

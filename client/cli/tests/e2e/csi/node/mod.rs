@@ -21,7 +21,7 @@ use crate::support::cluster::ends;
 const SHARED: Mode = Mode::SingleNodeMultiWriter;
 
 #[test]
-fn the_node_keeps_its_rules() {
+fn node_service_follows_its_rules() {
     let Some(rig) = &mut Rig::start() else { return };
     if rig.has_nbd() {
         // ext4 grows only with CAP_SYS_RESOURCE, which root may lack on this machine.

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn passes_are_repeated_only_while_they_unblock_strays() {
+    fn homing_passes_repeat_only_while_they_unblock_displaced_blocks() {
         let mut backlog = Backlog::default();
         backlog.add(page(0, 0));
         backlog.request_pass();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn twelve_blocks_make_a_home_that_reaches_a_little_beyond_them() {
+    fn twelve_blocks_define_a_home_extent_with_small_margin() {
         let with_aligned = |blocks| page(|slot| if slot < blocks { 1000 + slot } else { 5000 + 2 * slot });
         assert_eq!(strays(&with_aligned(11)), []);
         let expected: Vec<_> = (12..28).map(|slot| (slot, 1000 + u64::from(slot))).collect();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stray_belongs_to_the_home_around_it_and_not_to_a_larger_one_beside_it() {
+    fn displaced_block_belongs_to_enclosing_home_not_larger_neighbour() {
         let page = page(|slot| match slot {
             35 => 9000,
             ..40 => 1000 + slot,
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_run_stays() {
+    fn long_run_is_not_moved() {
         let with_run = |blocks: u64| {
             page(|slot| {
                 slot + if (100..100 + blocks).contains(&slot) {

@@ -359,7 +359,8 @@ impl Observations {
         }
         let mut members = report.groups.values().flat_map(|group| group.members.values());
         let refuses = members.clone().any(|member| member.refuses);
-        let has_trouble = members.any(|member| !member.connected || !member.complete || member.lacking_blocks > 0)
+        let has_trouble = members
+            .any(|member| !member.connected || !member.complete || member.comparing || member.lacking_blocks > 0)
             || report.groups.values().any(GroupReport::is_comparing);
         self.with_trouble.extend(has_trouble.then_some(volume));
         self.with_refusal.extend((has_trouble && refuses).then_some(volume));

@@ -7,6 +7,8 @@ mod model;
 mod planted;
 mod size;
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,16 +17,18 @@ use cairn_allocator as _;
 use cairn_chaos::batch::Seeds;
 use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
-use cairn_chaos::sim::run::{Overrides, Report, StoreKind, run, run_seed, run_seed_with};
+use cairn_chaos::sim::run::{Report, run, run_seed};
+use cairn_chaos::sim::swarm::{EXCLUSIONS, Overrides};
 use cairn_chaos::sim::trace::{Keep, first_difference};
-use cairn_chaos::sim::upgrade::Mixing;
 use cairn_chaos::{faults, store};
 use cairn_proto::planted::{BUILT_IN, Planted};
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Lines of the trace that are shown of a failing seed.
 const TRACE_TAIL: usize = 60;
+/// Pairs that never met which the summary names at the most. The JSON has all.
+const UNMET_SHOWN_MAX: usize = 40;
 
 /// Breaks clusters on purpose, and says whether they kept their promises.
 #[derive(Parser)]
@@ -42,23 +46,6 @@ const LONG_VERSION: &str = if BUILT_IN {
 } else {
     env!("CARGO_PKG_VERSION")
 };
-
-#[derive(Clone, Copy, ValueEnum)]
-enum Store {
-    /// Production's
-    Production,
-    /// The model of a store
-    Model,
-}
-
-impl From<Store> for StoreKind {
-    fn from(store: Store) -> StoreKind {
-        match store {
-            Store::Production => StoreKind::Production,
-            Store::Model => StoreKind::Model,
-        }
-    }
-}
 
 #[derive(Subcommand)]
 enum Command {
@@ -78,63 +65,8 @@ enum Command {
         /// Threads; as many as there are CPUs if not given
         #[arg(long)]
         threads: Option<usize>,
-        /// Nodes run on this store, whatever a seed chooses: what fails on both is the protocol's
-        #[arg(long)]
-        store: Option<Store>,
-        /// All volumes have so many replicas, whatever a seed chooses
-        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
-        replicas: Option<u8>,
-        /// Each seed loses all metadata, and recovers it
-        #[arg(long)]
-        recover: bool,
-        /// Guests use vhost-user, and are migrated often; not in seeds about split holders or single faults
-        #[arg(long, conflicts_with = "recover")]
-        vhost: bool,
-        /// Whether most guests are block devices; without it, each seed chooses
-        #[arg(long, conflicts_with_all = ["recover", "vhost", "strays", "size"])]
-        devices: Option<bool>,
-        /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
-        #[arg(long)]
-        snapshots: Option<bool>,
-        /// Guests also read sequentially, and clients read ahead of them
-        #[arg(long)]
-        scans: bool,
-        /// Volumes grow often, and get new groups
-        #[arg(long, conflicts_with = "size")]
-        grow: bool,
-        /// The operator changes the number of replicas of volumes, as in half of the seeds from 90000001 on
-        #[arg(long, conflicts_with = "size")]
-        change_replicas: bool,
-        /// Each seed is about split holders, whose requests arrive late on connections that have ended
-        #[arg(long, conflicts_with = "vhost")]
-        strays: bool,
-        /// A hostile holder and a hostile node send messages with valid credentials, beside the guests.
-        #[arg(long, conflicts_with = "size")]
-        hostile: bool,
-        /// In each seed devices of unequal size are added, weighted, drained and filled, and must end balanced
-        #[arg(long, conflicts_with = "size")]
-        space: bool,
-        /// Whether nodes compress data of mixed kinds; without it, a third of the seeds from 90200001 on do
-        #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["size", "schedules"])]
-        compression: Option<bool>,
-        /// Volumes have limits, floors and weights. In every fifth seed guests saturate one device
-        #[arg(long)]
-        qos: bool,
-        /// Which seeds are upgraded to the test-only feature level under load
-        #[arg(long, value_enum, num_args = 0..=1, default_value = "sometimes", default_missing_value = "always")]
-        upgrade: Mixing,
-        /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
-        #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
-        size: bool,
-        /// Each seed runs schedules, the trash, expiry and the backup queue, with wrong clocks and changes of leader
-        #[arg(
-            long,
-            conflicts_with_all = ["size", "store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"]
-        )]
-        schedules: bool,
-        /// In each seed remote hosts use a volume over several paths, and are allowed and denied; nothing else is tried
-        #[arg(long)]
-        initiators: bool,
+        #[command(flatten)]
+        overrides: Overrides,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -205,7 +137,11 @@ enum Command {
     /// Example: chaos planted --program target/checked/cairn --sound target/release/cairn
     Planted(planted::PlantedArgs),
     /// Prints the fault catalogue
-    List,
+    List {
+        /// Prints what the simulator does not test instead, with the reasons
+        #[arg(long)]
+        simulator: bool,
+    },
     /// Gives broken input to everything that decodes bytes from outside
     ///
     /// Example: chaos fuzz --target frame --seed 1 --runs 100000
@@ -241,6 +177,9 @@ enum Command {
         /// Seeds to try for each at the most
         #[arg(long, default_value_t = 1500)]
         seeds: u64,
+        /// Records the seeds that show the bugs in chaos/src/sim/canary/seeds.txt. Run it in the repository's root
+        #[arg(long)]
+        update: bool,
     },
 }
 
@@ -251,24 +190,7 @@ pub(crate) fn main() -> ExitCode {
             seeds,
             minutes,
             threads,
-            store,
-            replicas,
-            recover,
-            vhost,
-            devices,
-            snapshots,
-            scans,
-            grow,
-            change_replicas,
-            strays,
-            hostile,
-            space,
-            compression,
-            qos,
-            upgrade,
-            size,
-            schedules,
-            initiators,
+            overrides,
             planted,
             json,
             trace,
@@ -276,31 +198,14 @@ pub(crate) fn main() -> ExitCode {
             if let Some(planted) = planted {
                 return trace_planted(seed, planted);
             }
-            let store = store.map(StoreKind::from);
-            let overrides = Overrides {
-                store,
-                copies: replicas,
-                recover,
-                vhost,
-                devices,
-                snapshots,
-                scans,
-                grow,
-                change_replicas,
-                strays,
-                hostile,
-                space,
-                compression,
-                qos,
-                upgrade,
-                size,
-                schedules,
-                initiators,
-            };
-            if trace {
-                return trace_one(seed, overrides);
+            if let Err(message) = overrides.validate() {
+                eprintln!("{message}");
+                return ExitCode::from(2);
             }
-            sim(which(seed, seeds, minutes, threads), overrides, json)
+            if trace {
+                return trace_one(seed, &overrides);
+            }
+            sim(which(seed, seeds, minutes, threads), &overrides, json)
         }
         Command::Store {
             seed,
@@ -330,7 +235,11 @@ pub(crate) fn main() -> ExitCode {
         Command::Live(args) => live::run(&args),
         Command::Nightly(args) => live::nightly(&args),
         Command::Planted(args) => planted::run(&args),
-        Command::List => {
+        Command::List { simulator: true } => {
+            EXCLUSIONS.iter().for_each(|exclusion| println!("{exclusion}\n"));
+            ExitCode::SUCCESS
+        }
+        Command::List { simulator: false } => {
             print!("{}", faults::table());
             ExitCode::SUCCESS
         }
@@ -338,9 +247,12 @@ pub(crate) fn main() -> ExitCode {
         Command::Proxy(args) => inject::proxy(&args),
         Command::Shim(args) => inject::shim(&args),
         Command::Tell(args) => inject::tell(&args),
-        Command::Canary { name, seed, seeds } => {
-            with_bugs(|| canary::hunt(name.as_deref(), seed, seeds, |line| println!("{line}")))
-        }
+        Command::Canary {
+            name,
+            seed,
+            seeds,
+            update,
+        } => with_bugs(|| canary::hunt(name.as_deref(), seed, seeds, update, |line| println!("{line}"))),
     }
 }
 
@@ -355,8 +267,8 @@ fn which(first: u64, seeds: Option<u64>, minutes: Option<f64>, threads: Option<u
     }
 }
 
-fn trace_one(seed: u64, overrides: Overrides) -> ExitCode {
-    let (report, _) = run_seed_with(seed, overrides, Keep::Print);
+fn trace_one(seed: u64, overrides: &Overrides) -> ExitCode {
+    let (report, _) = run_seed(seed, overrides, Keep::Print);
     print_verdict(&report);
     exit_code(report.broken.is_none())
 }
@@ -365,7 +277,7 @@ fn exit_code(good: bool) -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn sim(seeds: Seeds, overrides: Overrides, json: bool) -> ExitCode {
+fn sim(seeds: Seeds, overrides: &Overrides, json: bool) -> ExitCode {
     let tell = !json && seeds.count != Some(1);
     let terminal = std::io::stderr().is_terminal();
     let totals = run_batch(seeds, overrides, |totals, took| {
@@ -389,14 +301,14 @@ fn sim(seeds: Seeds, overrides: Overrides, json: bool) -> ExitCode {
         for report in &totals.failed {
             explain(report, overrides);
         }
-        print_totals(&totals);
+        print_totals(&totals, overrides);
     }
     exit_code(totals.failed.is_empty())
 }
 
 /// Runs a failing seed again, to show what led to it.
-fn explain(report: &Report, overrides: Overrides) {
-    let (again, trace) = run_seed_with(report.seed, overrides, Keep::Last(TRACE_TAIL));
+fn explain(report: &Report, overrides: &Overrides) {
+    let (again, trace) = run_seed(report.seed, overrides, Keep::Last(TRACE_TAIL));
     println!("seed {} FAILED", report.seed);
     println!("{}", report.options);
     println!("last events:");
@@ -410,53 +322,7 @@ fn explain(report: &Report, overrides: Overrides) {
             report.seed
         );
     }
-    println!("  replay: {}\n", replay(report.seed, overrides));
-}
-
-/// The command that runs a seed again.
-fn replay(seed: u64, overrides: Overrides) -> String {
-    let replicas = overrides.copies.map(|replicas| format!(" --replicas {replicas}"));
-    let replicas = replicas.unwrap_or_default();
-    let store = match overrides.store {
-        None => "",
-        Some(StoreKind::Production) => " --store production",
-        Some(StoreKind::Model) => " --store model",
-    };
-    let recover = if overrides.recover { " --recover" } else { "" };
-    let vhost = if overrides.vhost { " --vhost" } else { "" };
-    let devices = overrides
-        .devices
-        .map_or(String::new(), |are_used| format!(" --devices {are_used}"));
-    let compression = overrides
-        .compression
-        .map_or(String::new(), |is_used| format!(" --compression {is_used}"));
-    let scans = if overrides.scans { " --scans" } else { "" };
-    let grow = if overrides.grow { " --grow" } else { "" };
-    let changes = if overrides.change_replicas {
-        " --change-replicas"
-    } else {
-        ""
-    };
-    let hostile = if overrides.hostile { " --hostile" } else { "" };
-    let strays = if overrides.strays { " --strays" } else { "" };
-    let space = if overrides.space { " --space" } else { "" };
-    let qos = if overrides.qos { " --qos" } else { "" };
-    let upgrade = match overrides.upgrade {
-        Mixing::Never => " --upgrade never",
-        Mixing::Sometimes => "",
-        Mixing::Always => " --upgrade",
-    };
-    let schedules = if overrides.schedules { " --schedules" } else { "" };
-    let initiators = if overrides.initiators { " --initiators" } else { "" };
-    let size = if overrides.size { " --size" } else { "" };
-    let snapshots = overrides
-        .snapshots
-        .map(|are_used| format!(" --snapshots {are_used}"))
-        .unwrap_or_default();
-    format!(
-        "chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{space}{qos}{size}\
-         {schedules}{initiators}{hostile}{changes}{devices}{compression}{upgrade} --trace"
-    )
+    println!("  replay: {}\n", overrides.replay(report.seed));
 }
 
 fn print_verdict(report: &Report) {
@@ -472,7 +338,7 @@ fn print_verdict(report: &Report) {
     }
 }
 
-fn print_totals(totals: &Totals) {
+fn print_totals(totals: &Totals, overrides: &Overrides) {
     let seeds = totals.seeds.max(1);
     println!(
         "{} seeds, {} failed; {} operations ({} done) in {} sessions, {} blocks checked ({} undecided), {} \
@@ -499,38 +365,25 @@ fn print_totals(totals: &Totals) {
         totals.dearest.1,
         totals.dearest.0 / 1000
     );
-    let listed = |counts: Vec<String>| {
-        if counts.is_empty() {
-            "none".to_string()
-        } else {
-            counts.join(", ")
-        }
-    };
-    println!(
-        "faults: {}",
-        listed(totals.faults.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
-    );
-    println!(
-        "snapshots: {}",
-        listed(totals.snapshots.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
-    );
-    println!(
-        "compression: {}",
-        listed(
-            totals
-                .compression
-                .iter()
-                .map(|(kind, n)| format!("{kind} {n}"))
-                .collect()
-        )
-    );
-    println!(
-        "errors that guests got: {}",
-        listed(totals.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
-    );
+    print_counts("scenarios", &totals.census.scenarios);
+    print_counts("features", &totals.census.features);
+    let unmet = totals.census.unmet_pairs(overrides);
+    match unmet.len() {
+        1..=UNMET_SHOWN_MAX => println!("permitted pairs that never met: {}", unmet.join(", ")),
+        count => println!("permitted pairs that never met: {count}"),
+    }
+    print_counts("faults", &totals.faults);
+    print_counts("snapshots", &totals.snapshots);
+    print_counts("compression", &totals.compression);
+    print_counts("errors that guests got", &totals.errors);
 }
 
-fn as_json(totals: &Totals, overrides: Overrides) -> serde_json::Value {
+fn print_counts(title: &str, counts: &BTreeMap<impl Display, u64>) {
+    let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{name} {count}"))).join(", ");
+    println!("{title}: {}", if counts.is_empty() { "none" } else { &counts });
+}
+
+fn as_json(totals: &Totals, overrides: &Overrides) -> serde_json::Value {
     let failed: Vec<serde_json::Value> = totals
         .failed
         .iter()
@@ -538,10 +391,11 @@ fn as_json(totals: &Totals, overrides: Overrides) -> serde_json::Value {
             let broken = report.broken.as_ref()?;
             Some(serde_json::json!({
                 "seed": report.seed,
+                "draw": report.draw.to_string(),
                 "promise": broken.promise,
                 "words": broken.message,
                 "at_ns": broken.at.as_nanos(),
-                "replay": replay(report.seed, overrides),
+                "replay": overrides.replay(report.seed),
             }))
         })
         .collect();
@@ -561,6 +415,9 @@ fn as_json(totals: &Totals, overrides: Overrides) -> serde_json::Value {
         "virtual_ms": totals.virtual_ms,
         "cpu_us": totals.cpu_us,
         "dearest": { "seed": totals.dearest.1, "cpu_us": totals.dearest.0 },
+        "scenarios": totals.census.scenarios,
+        "features": totals.census.features,
+        "pairs_never_met": totals.census.unmet_pairs(overrides),
         "faults": totals.faults,
         "snapshots": totals.snapshots,
         "compression": totals.compression,
@@ -585,8 +442,8 @@ fn prove_store(seeds: Seeds, moment: Option<u64>, planted: Planted, json: bool) 
 
 fn twice(first: u64, seeds: u64) -> ExitCode {
     for seed in first..first.saturating_add(seeds) {
-        let (one, left) = run_seed(seed, Keep::All);
-        let (two, right) = run_seed(seed, Keep::All);
+        let (one, left) = run_seed(seed, &Overrides::default(), Keep::All);
+        let (two, right) = run_seed(seed, &Overrides::default(), Keep::All);
         if let Some((line, a, b)) = first_difference(&left, &right) {
             println!("seed {seed}: the two runs differ at line {line}:");
             for before in left.lines().take(line).skip(line.saturating_sub(10)) {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::run::{Overrides, Report, run_seed_with};
+use super::run::{Report, run_seed};
+use super::swarm::{Census, Overrides};
 use super::trace::Keep;
 use crate::batch::{Seeds, Tally, run_seeds};
 
@@ -14,6 +15,8 @@ pub struct Totals {
     pub seeds: u64,
     /// Those that failed, in order.
     pub failed: Vec<Report>,
+    /// The scenarios and features that they had.
+    pub census: Census,
     /// Operations called.
     pub ops: u64,
     /// Operations done.
@@ -54,6 +57,7 @@ impl Totals {
     fn add(&mut self, report: Report) {
         let stats = &report.stats;
         self.seeds += 1;
+        self.census.add(&report.draw);
         self.ops += stats.ops;
         self.done += stats.done;
         self.events += stats.events;
@@ -97,9 +101,56 @@ impl Tally for Totals {
     }
 }
 
-/// Runs a batch of seeds that choose what is not given; `progress` is told how far it is, now and then.
-pub fn run_batch(seeds: Seeds, overrides: Overrides, progress: impl FnMut(&Totals, Duration)) -> Totals {
-    let mut totals: Totals = run_seeds(seeds, |seed| run_seed_with(seed, overrides, Keep::Hash).0, progress);
+/// Runs a batch of seeds with `overrides`, and calls `progress` at intervals.
+pub fn run_batch(seeds: Seeds, overrides: &Overrides, progress: impl FnMut(&Totals, Duration)) -> Totals {
+    let mut totals: Totals = run_seeds(seeds, |seed| run_seed(seed, overrides, Keep::Hash).0, progress);
     totals.failed.sort_by_key(|report| report.seed);
     totals
+}
+
+/// Seeds that [`Overrides::assert_reaches`] tries at the most.
+const REACH_SEEDS_MAX: u64 = 400;
+
+impl Overrides {
+    /// Runs one seed.
+    ///
+    /// # Panics
+    /// If it violates a promise.
+    pub fn assert_passes(&self, seed: u64) -> Report {
+        let (report, _) = run_seed(seed, self, Keep::Hash);
+        if let Some(violation) = &report.broken {
+            panic!(
+                "{}\nbroken promise: {}\n{}\n{}\nreplay: {}",
+                report.options,
+                violation.promise,
+                violation.message,
+                violation.story.join("\n"),
+                self.replay(seed)
+            );
+        }
+        report
+    }
+
+    /// Runs seeds until each of `counters` was counted in one of them, and returns the last report. Unlike a test of a
+    /// fixed seed, this fails when its case no longer occurs.
+    ///
+    /// # Panics
+    /// If a seed violates a promise, or a bounded number of seeds does not reach a counter.
+    pub fn assert_reaches(&self, counters: &[&str]) -> Report {
+        assert_eq!(self.validate(), Ok(()));
+        let mut missing = counters.to_vec();
+        for seed in 1..=REACH_SEEDS_MAX {
+            let report = self.assert_passes(seed);
+            missing.retain(|counter| report.stats.count(counter) == 0);
+            if missing.is_empty() {
+                return report;
+            }
+        }
+        panic!("{REACH_SEEDS_MAX} seeds with{self} never reach {missing:?}");
+    }
+
+    /// Returns the command that prints the trace of `seed`.
+    pub fn replay(&self, seed: u64) -> String {
+        format!("chaos sim --seed {seed}{self} --trace")
+    }
 }

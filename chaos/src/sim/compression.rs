@@ -19,12 +19,6 @@ use super::world::World;
 use crate::checker::history::Violation;
 use crate::checker::pattern::{CHECK_WORDS, SECTORS_PER_BLOCK, content_of};
 
-/// The first seed that may draw compression. Lower seeds are known by what they do.
-const FIRST_SEED: u64 = 90_200_001;
-/// The share of seeds with compression.
-const COMPRESSION_PERMILLE: u32 = 333;
-/// The share of those that get a corrupting device in place of the faults that they would draw.
-const ROT_PERMILLE: u32 = 200;
 /// Mean time between two turns, each of which may change the policy and damage a container.
 const TURN_INTERVAL: Duration = Duration::from_millis(250);
 /// Bytes at the start of a container that hold its header and often the first entries of its table.
@@ -59,21 +53,9 @@ impl CompressionOptions {
     }
 }
 
-/// Whether this is one of the ordinary seeds with compression.
-pub(super) fn is_drawn(seed: u64) -> bool {
-    seed >= FIRST_SEED && Rng::stream(seed, "with-compression").permille(COMPRESSION_PERMILLE)
-}
-
-/// Whether a seed with compression is about damage. Too few seeds draw a corrupting device by themselves.
-pub(super) fn draws_rot(seed: u64) -> bool {
-    Rng::stream(seed, "compression-rot").permille(ROT_PERMILLE)
-}
-
 impl Options {
-    /// Nodes run production's store, and compress.
-    pub fn use_compression(&mut self) {
+    pub(super) fn use_compression(&mut self) {
         let rng = &mut Rng::stream(self.seed, "compression-options");
-        self.model_store = false;
         self.compression = Some(CompressionOptions {
             seed: self.seed,
             cold_after: Duration::from_millis(*rng.pick(&[40, 200, 1000])),
@@ -121,7 +103,6 @@ impl World {
         if self.options.compression.is_none() {
             return Ok(());
         }
-        self.compression.count("seeds");
         self.compression_turn()
     }
 

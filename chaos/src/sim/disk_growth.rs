@@ -8,29 +8,16 @@ use cairn_testkit::rng::Rng;
 use super::actors::Actor;
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
-use super::options::Options;
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The first seed that may grow disks. Lower seeds are known by what they do.
-const FIRST_SEED: u64 = 90_000_001;
-/// The share of seeds in which disks grow, of those that can.
-const DISK_GROWTH_PERMILLE: u32 = 300;
 /// The most blocks that a disk gains at once: more than a page of the free-space map describes.
 const STEP_BLOCKS_MAX: u64 = 40_000;
 /// The share of growths that are followed by a power cut, in seeds that have power cuts.
 const POWER_CUT_PERMILLE: u32 = 500;
 /// Virtual time in which each store must have grown, once all faults have ended.
 const GROWTH_BOUND: Duration = Duration::from_secs(30);
-
-impl Options {
-    /// Whether this is one of the ordinary seeds in which disks grow.
-    pub(super) fn draws_disk_growth(&self) -> bool {
-        let is_drawn = Rng::stream(self.seed, "grow-disk").permille(DISK_GROWTH_PERMILLE);
-        self.seed >= FIRST_SEED && !self.model_store && is_drawn
-    }
-}
 
 impl World {
     /// Schedules the growths among the other faults.

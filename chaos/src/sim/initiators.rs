@@ -106,37 +106,32 @@ impl Initiators {
 }
 
 impl Options {
-    /// A seed about remote hosts.
-    pub fn with_initiators(seed: u64) -> Options {
+    /// Configures a seed about remote hosts.
+    pub(super) fn use_initiators(&mut self) {
         use FaultKind as F;
-        let rng = &mut Rng::stream(seed, "initiator-options");
+        let rng = &mut Rng::stream(self.seed, "initiator-options");
         let weights = FaultKind::ALL.map(|kind| match kind {
             F::KillClient | F::KillMeta | F::Full => *rng.pick(&[0, 3]),
             F::PowerNode | F::Freeze | F::Isolate | F::OneWay | F::SlowNetwork | F::Reset => *rng.pick(&[0, 1]),
             _ => 0,
         });
-        let mut options = Options {
-            initiators: true,
-            size: false,
-            metas: *rng.pick(&[1, 1, 1, 3]),
-            clients: *rng.pick(&[2, 2, 2, 3]),
-            model_store: true,
-            tiny_limits: rng.permille(300),
-            faulty: FAULTY,
-            faults: FaultOptions {
-                interval: Duration::from_secs(4),
-                span: Duration::from_secs(1),
-                weights,
-            },
-            ..Options::at_size(seed)
+        let unreliable = self.network;
+        self.use_size();
+        (self.initiators, self.size, self.model_store) = (true, false, true);
+        self.metas = *rng.pick(&[1, 1, 1, 3]);
+        self.clients = *rng.pick(&[2, 2, 2, 3]);
+        self.tiny_limits = rng.permille(300);
+        self.faulty = FAULTY;
+        self.faults = FaultOptions {
+            interval: Duration::from_secs(4),
+            span: Duration::from_secs(1),
+            weights,
         };
         if rng.permille(400) {
-            options.network = Options::of_seed(seed).network;
+            self.network = unreliable;
         }
-        options.volumes[0].bytes = VOLUME_BYTES;
-        options.volumes[0].regions = vec![(0, BLOCKS as u64)];
-        options.volumes[0].gains_groups = false;
-        options
+        self.volumes[0].bytes = VOLUME_BYTES;
+        self.volumes[0].regions = vec![(0, BLOCKS as u64)];
     }
 }
 

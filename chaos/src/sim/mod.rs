@@ -1,7 +1,7 @@
 //! The deterministic simulator, which runs an entire cluster on one thread in virtual time and injects faults.
 //!
-//! Reading order: `options` (the configuration derived from a seed), `world` (the event loop), `run` (one seed from
-//! start to verdict).
+//! Reading order: `swarm` (the scenario and the features of a seed), `options` (the configuration that follows from
+//! them), `world` (the event loop), `run` (one seed from start to verdict).
 
 mod accepted_loss;
 pub mod actors;
@@ -51,6 +51,7 @@ mod setup;
 mod size;
 mod snapshots;
 mod split;
+pub mod swarm;
 pub mod trace;
 mod twins;
 pub mod upgrade;

@@ -103,6 +103,7 @@ mod tests {
     use crate::sim::network::NetworkOptions;
     use crate::sim::options::{Ending, FaultOptions, Options};
     use crate::sim::run::{Report, run};
+    use crate::sim::swarm::Scenario;
     use crate::sim::trace::Keep;
 
     /// Three nodes, and a fourth that an operator adds; one of them is drained at times. Nothing else goes wrong.
@@ -113,17 +114,12 @@ mod tests {
             nodes: 4,
             late_nodes: 1,
             clients: 1,
-            racks: 0,
-            single_fault: false,
-            rot: false,
-            loss: false,
-            race: false,
-            model_store: false,
             faulty: Duration::from_secs(16),
             ending: Ending::Released,
-            ..Options::of_seed(seed)
+            ..Options::new(seed, &Scenario::Calm.with(&[]))
         };
         options.volumes.truncate(1);
+        options.set_copies(3);
         options.volumes[0].allow_single_replica = false;
         options.volumes[0].think = Duration::from_millis(100);
         options.network = NetworkOptions {

@@ -13,29 +13,10 @@ use super::compression::CompressionOptions;
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
 use super::qos::QosLoad;
+use super::swarm::{Draw, Feature, Overrides, Part, Scenario};
 
-/// Seeds that run on the model of a store: they show what of a failure is the protocol's.
-const MODEL_STORE_PERMILLE: u32 = 150;
-
-/// Seeds in which an operator does something meanwhile.
-const OPERATIONS_PERMILLE: u32 = 250;
-
-/// Seeds in which devices are full now and then, of those in which any node may be at fault and none is lost.
-const FULL_PERMILLE: u32 = 250;
-/// The share of seeds in which volumes get new groups.
-const GROWTH_PERMILLE: u32 = 200;
 /// A new volume has one group for each so many bytes.
 pub(super) const BYTES_PER_GROUP: u64 = 16 << 30;
-
-/// Seeds that lose all metadata, of those in which any node may be at fault and none is lost.
-const RECOVERY_PERMILLE: u32 = 120;
-
-/// Seeds with block devices, of those that can have them.
-const DEVICES_PERMILLE: u32 = 500;
-/// Seeds about space.
-const SPACE_PERMILLE: u32 = 200;
-/// Seeds with snapshots, clones and rollbacks.
-const SNAPSHOTS_PERMILLE: u32 = 600;
 
 /// Blocks of volumes whose devices may be full: so many that some are always written for the first time.
 pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
@@ -141,25 +122,13 @@ pub enum Focus {
     Rollbacks,
 }
 
-/// A scripted scenario with competing holders that a seed can run as its only fault, because its order of events is too
-/// rare under random faults.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Scenario {
-    /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
-    MissedRepair,
-    /// A write of the older holder waits in one device during the take-over.
-    HeldWrite,
-    /// Of the members that an early read asks, only one that lags answers in time.
-    LateWitness,
-    /// A device that stands in for a missing member is lost, and that member comes back.
-    LostStandIn,
-}
-
 /// The complete configuration of one simulation, derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// From which it all follows.
     pub seed: u64,
+    /// Its scenario and features, from which the other fields follow.
+    pub draw: Draw,
     /// Metadata servers.
     pub metas: u8,
     /// Storage nodes, one device each.
@@ -216,8 +185,6 @@ pub struct Options {
     pub devices: bool,
     /// The cluster is upgraded to the test-only feature level under load.
     pub upgrade: bool,
-    /// Plays of split holders make requests arrive late, on connections that have ended.
-    pub strays: bool,
     /// Whether a hostile holder and a hostile node work beside the guests.
     pub hostile: bool,
     /// Whether a host is cloned, so that a twin claims a device.
@@ -228,8 +195,6 @@ pub struct Options {
     pub compression: Option<CompressionOptions>,
     /// Whether the operator changes the number of replicas of volumes.
     pub changes_replicas: bool,
-    /// The only fault, if there is only one.
-    pub plot: Option<Scenario>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
     pub size: bool,
     /// Whether the seed is about schedules, the trash and expiry.
@@ -253,109 +218,73 @@ pub struct Options {
 }
 
 impl Options {
-    /// What a seed chooses.
-    pub fn of_seed(seed: u64) -> Options {
-        Options::draw(seed, false, false)
+    /// Returns the configuration of `seed`.
+    pub fn new(seed: u64, overrides: &Overrides) -> Options {
+        Options::with_focus(seed, overrides, None)
     }
 
-    /// A seed in which one device corrupts data silently.
-    pub fn with_rot(seed: u64) -> Options {
-        Options::draw(seed, false, true)
-    }
-
-    /// A seed about split holders whose requests arrive late, on connections that have ended.
-    pub fn with_strays(seed: u64) -> Options {
-        Options::draw(seed, true, false)
-    }
-
-    /// A seed with plays of one kind on one volume with three replicas, a sound network, and no other fault.
-    pub fn with_plot(seed: u64, plot: Scenario) -> Options {
-        let mut options = Options::with_strays(seed);
-        (options.strays, options.plot) = (false, Some(plot));
-        (options.nodes, options.late_nodes) = (3, 0);
-        options.network = network(&mut Rng::stream(seed, "plot"), true);
-        options.faults.weights = FaultKind::ALL.map(|kind| u32::from(kind == FaultKind::Split));
-        options.volumes.truncate(1);
-        options.volumes[0].allow_single_replica = false;
-        options.set_copies(3);
-        if plot == Scenario::LostStandIn {
-            // The play waits long for an answer. Its guests must not run out of operations meanwhile.
-            (options.faulty, options.ops_max) = (Duration::from_secs(40), 50_000);
+    /// Like [`new`](Self::new), and `focus` overrides what the users of snapshots concentrate on.
+    pub(super) fn with_focus(seed: u64, overrides: &Overrides, focus: Option<Focus>) -> Options {
+        use Focus::{Clones, Instants, Merges, Mixed, Rollbacks};
+        let mut options = Options::of_cluster(seed, overrides.draw(seed));
+        if options.draw.has(Feature::Snapshots) {
+            let foci = [Mixed, Mixed, Mixed, Merges, Instants, Clones, Rollbacks];
+            options.focus = focus.unwrap_or(*Rng::stream(seed, "focus").pick(&foci));
+        }
+        options.use_scenario();
+        for feature in options.draw.features.clone() {
+            options.use_feature(feature);
+        }
+        for kind in FaultKind::ALL {
+            if options.draw.excludes(Part::Fault(kind)) {
+                options.faults.weights[kind as usize] = 0;
+            }
+        }
+        if let Some(replicas) = overrides.replicas {
+            options.set_copies(replicas);
         }
         options
     }
 
-    /// A seed with three nodes and a sound network, in which only one node is ever at fault.
-    pub(super) fn with_one_faulty_node(seed: u64) -> Options {
-        let rng = &mut Rng::stream(seed, "one-faulty-node");
-        let mut options = Options::of_seed(seed);
-        (options.single_fault, options.names) = (true, false);
-        (options.loss, options.race, options.rot) = (false, false, false);
-        (options.nodes, options.late_nodes, options.racks) = (3, 0, 0);
-        (options.network, options.faults) = (network(rng, true), single_faults(rng));
-        options
-    }
-
-    fn draw(seed: u64, strays: bool, must_rot: bool) -> Options {
+    /// Draws a cluster and a workload, without faults and features.
+    fn of_cluster(seed: u64, draw: Draw) -> Options {
         let rng = &mut Rng::stream(seed, "options");
-        let calm = !strays && !must_rot && rng.permille(50);
-        // Some seeds are about nothing but holders that do not know that they are none any more.
-        let zombies = !strays && !must_rot && !calm && rng.permille(120);
-        let split = strays || (!must_rot && !calm && !zombies && rng.permille(350));
-        let single_fault = !must_rot && !calm && !zombies && !split && rng.permille(200);
-        let rot = must_rot || (!calm && !zombies && !split && !single_fault && rng.permille(120));
-        let loss = !calm && !zombies && !split && !single_fault && !rot && rng.permille(300);
-        let calm_network = calm || single_fault || (split && rng.permille(500));
         let volume_count = [1, 1, 2, 3][rng.index(4)];
-        let mut options = Options {
+        Options {
             seed,
+            draw,
             metas: *rng.pick(&[1, 3, 3, 5]),
             nodes: *rng.pick(&[3, 3, 4, 5]),
             late_nodes: 0,
-            clients: match (zombies, split) {
-                (true, _) => 2,
-                (_, true) => 3,
-                _ => *rng.pick(&[1, 2, 2, 3]),
-            },
+            clients: *rng.pick(&[1, 2, 2, 3]),
             volumes: (0..volume_count).map(|_| volume(rng)).collect(),
             tiny_limits: rng.permille(600),
-            model_store: rng.permille(MODEL_STORE_PERMILLE) && !rot,
+            model_store: false,
             faulty: rng.span(Duration::from_secs(3), Duration::from_secs(12)),
             ops_max: rng.within(200, 900) as u32,
             probe_permille: 15,
             drift_ppm: *rng.pick(&[0, 50, 300, 2000]),
-            network: network(rng, calm_network),
+            network: network(rng),
             disk: disk(rng),
-            faults: match (zombies, split, single_fault, rot) {
-                (true, ..) => zombie_faults(rng),
-                (_, true, ..) => split_faults(rng),
-                (_, _, true, _) => single_faults(rng),
-                (.., true) => rot_faults(rng),
-                _ => faults(rng, calm),
-            },
-            single_fault,
+            faults: faults(rng, true),
+            single_fault: false,
             overflows: false,
-            loss,
-            race: loss && Rng::stream(seed, "race").permille(500),
-            names: !calm
-                && !split
-                && !single_fault
-                && Rng::stream(seed, "names").permille(if zombies { 600 } else { 400 }),
+            loss: false,
+            race: false,
+            names: false,
             racks: 0,
             rebuild_after: Duration::from_secs(*rng.pick(&[1, 6, 10, 600])),
             ending: *rng.pick(&[Ending::Held, Ending::Held, Ending::Released, Ending::Abandoned]),
-            rot,
+            rot: false,
             recoveries: 0,
             vhost: false,
             devices: false,
             upgrade: false,
-            strays,
             hostile: false,
             twins: false,
             disks_grow: false,
             compression: None,
             changes_replicas: false,
-            plot: None,
             size: false,
             schedules: false,
             calendar: false,
@@ -366,33 +295,99 @@ impl Options {
             snapshots: false,
             focus: Focus::Mixed,
             planted: Planted::Nothing,
-        };
-        if split {
-            (options.faulty, options.ops_max) = (options.faulty * 2, options.ops_max * 2);
         }
-        if loss {
-            options.lose(rng);
-            options.faults = loss_faults(rng, options.racks);
-        }
-        if split || loss || rng.permille(800) {
-            options.pace();
-        }
-        if !calm {
-            options.operate();
-        }
-        if !calm && !single_fault && !rot && !loss {
-            options.fill();
-            options.grow();
-        }
-        options.choose_copies();
-        options
     }
 
-    /// The nodes that count as silent while the volumes are created. In every tenth seed only a write quorum is left,
-    /// so that the faults meet volumes that lack a copy. Seeds that allow only one fault at a time have none.
+    fn use_scenario(&mut self) {
+        use Scenario as S;
+        let rng = &mut Rng::stream(self.seed, "scenario-options");
+        match self.draw.scenario {
+            S::Mixed => self.faults = faults(rng, false),
+            S::Calm if rng.permille(500) => self.calm_network(),
+            S::Calm => {}
+            S::Zombies => (self.clients, self.faults) = (2, zombie_faults(rng)),
+            S::SplitHolders | S::Strays => self.split_holders(rng),
+            S::SingleFault => self.use_single_fault(rng),
+            S::Corruption => (self.rot, self.faults) = (true, rot_faults(rng)),
+            S::DeviceLoss | S::RacingLoss => self.lose(rng),
+            // The remaining scenarios prescribe their volumes.
+            S::MissedRepair | S::HeldWrite | S::LateWitness | S::LostStandIn => return self.use_script(rng),
+            S::Overflows => return self.use_overflows(rng),
+            S::Size => return self.use_size(),
+            S::Saturated => return self.use_saturation(),
+            S::Schedules => return self.use_schedules(),
+            S::Calendar => return self.use_calendar(),
+            S::Sets => return self.use_sets(),
+            S::Initiators => return self.use_initiators(),
+        }
+        if rng.permille(800) {
+            self.pace();
+        }
+        self.choose_copies();
+    }
+
+    fn use_feature(&mut self, feature: Feature) {
+        match feature {
+            Feature::Recovery => self.lose_metadata(),
+            Feature::Compression => self.use_compression(),
+            Feature::ModelStore => self.model_store = true,
+            Feature::Vhost => self.use_vhost(),
+            Feature::BlockDevices => self.use_devices(),
+            Feature::NamedGuests => self.names = true,
+            Feature::Operations => self.operate(),
+            Feature::FullDevices => self.fill(),
+            Feature::VolumeGrowth => self.gain_groups(),
+            Feature::Snapshots => self.use_snapshots(),
+            Feature::Hostile => self.hostile = true,
+            Feature::Space => self.use_space(),
+            Feature::Scans => self.use_scans(),
+            Feature::Limits => self.qos = Some(QosLoad::WithFaults),
+            Feature::Twins => self.twins = true,
+            Feature::DiskGrowth => self.disks_grow = true,
+            Feature::ReplicaChanges => self.change_replicas(),
+            Feature::Upgrade => self.upgrade = true,
+            // See `silent_at_creation`.
+            Feature::MissingReplica => {}
+            Feature::LastingPartition => self.use_lasting_partition(),
+        }
+    }
+
+    fn calm_network(&mut self) {
+        self.network = NetworkOptions::calm(self.network.delay);
+    }
+
+    fn split_holders(&mut self, rng: &mut Rng) {
+        (self.clients, self.faults) = (3, split_faults(rng));
+        (self.faulty, self.ops_max) = (self.faulty * 2, self.ops_max * 2);
+        if rng.permille(500) {
+            self.calm_network();
+        }
+        self.pace();
+    }
+
+    /// Runs plays of one kind on one volume with three replicas, with a sound network and no other fault.
+    fn use_script(&mut self, rng: &mut Rng) {
+        self.split_holders(rng);
+        self.nodes = 3;
+        self.calm_network();
+        self.faults.weights = FaultKind::ALL.map(|kind| u32::from(kind == FaultKind::Split));
+        self.volumes.truncate(1);
+        self.volumes[0].allow_single_replica = false;
+        if self.draw.scenario == Scenario::LostStandIn {
+            // The play waits long for an answer. Its guests must not run out of operations meanwhile.
+            (self.faulty, self.ops_max) = (Duration::from_secs(40), 50_000);
+        }
+    }
+
+    pub(super) fn use_single_fault(&mut self, rng: &mut Rng) {
+        (self.single_fault, self.faults) = (true, single_faults(rng));
+        self.calm_network();
+    }
+
+    /// Returns the nodes that count as silent while the volumes are created. With `MissingReplica` only a write quorum
+    /// is left, so that the faults meet volumes that lack a replica.
     pub fn silent_at_creation(&self) -> std::ops::Range<u8> {
-        let is_chosen =
-            self.seed % 10 == 7 && !self.single_fault && !self.rot && !self.loss && self.racks == 0 && !self.size;
+        let is_chosen = self.draw.has(Feature::MissingReplica);
         let quorum = self.volumes.iter().map(|volume| volume.write_quorum).max();
         quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
     }
@@ -412,65 +407,21 @@ impl Options {
         self.faults.weights.iter().any(|weight| *weight > 0)
     }
 
-    /// Whether this is one of the ordinary seeds that lose their metadata.
-    pub(super) fn draws_recovery(&self) -> bool {
-        !self.single_fault && !self.rot && !self.loss && Rng::stream(self.seed, "meta-lost").permille(RECOVERY_PERMILLE)
-    }
-
-    /// All metadata is lost one to three times. Any node may be absent then, so no device is full, lies, or is lost for
-    /// good. Some seeds have no other fault: there no guest may get any error.
-    pub fn lose_metadata(&mut self) {
-        let rng = &mut Rng::stream(self.seed, "recovery-options");
-        // The last names may not have reached the devices.
-        self.names = false;
-        self.recoveries = *rng.pick(&[1, 1, 1, 1, 2, 2, 3]);
-        let calm = rng.permille(200);
-        if calm || self.single_fault || self.rot || self.loss {
-            self.faults = faults(rng, calm);
-        }
-        (self.single_fault, self.rot, self.loss, self.race, self.racks) = (false, false, false, false, 0);
-        self.faults.weights[FaultKind::Full as usize] = 0;
+    /// All metadata is lost one to three times. If the seed has no other fault, no guest may get any error.
+    fn lose_metadata(&mut self) {
+        self.recoveries = *Rng::stream(self.seed, "recovery-options").pick(&[1, 1, 1, 1, 2, 2, 3]);
         self.faulty = self.faulty.min(Duration::from_secs(8));
         self.volumes.truncate(2);
-        for volume in &mut self.volumes {
-            volume.regions.retain(|region| *region != UNWRITTEN);
-        }
     }
 
-    /// Whether this is one of the ordinary seeds that try [`use_vhost`](Self::use_vhost): every ninth, if it has
-    /// faults.
-    pub(super) fn draws_vhost(&self) -> bool {
-        self.seed % 9 == 6 && self.has_faults()
-    }
-
-    /// Guests use vhost-user, and are migrated often. Seeds about split holders stay as they are, and so do seeds
-    /// that allow only one fault at a time.
-    pub fn use_vhost(&mut self) {
-        if self.single_fault || self.faults.weights[FaultKind::Split as usize] > 0 {
-            return;
-        }
-        (self.vhost, self.names, self.clients) = (true, true, self.clients.max(2));
+    fn use_vhost(&mut self) {
+        (self.vhost, self.clients) = (true, self.clients.max(2));
         let others: u32 = self.faults.weights.iter().sum();
         self.faults.weights[FaultKind::HandOver as usize] += others / 3 + 1;
     }
 
-    /// Whether this is one of the ordinary seeds that [`use_devices`](Self::use_devices).
-    pub(super) fn draws_devices(&self) -> bool {
-        self.suits_devices() && Rng::stream(self.seed, "with-devices").permille(DEVICES_PERMILLE)
-    }
-
-    fn suits_devices(&self) -> bool {
-        !self.single_fault && self.faults.weights[FaultKind::Split as usize] == 0 && self.has_faults()
-    }
-
-    /// Most guests are block devices. A seed about split holders, one fault at a time or none gets ordinary faults.
-    pub fn use_devices(&mut self) {
-        if !self.suits_devices() {
-            (self.single_fault, self.faults) = (false, faults(&mut Rng::stream(self.seed, "device-faults"), false));
-        }
-        (self.devices, self.names, self.clients) = (true, true, 3);
-        // A leader whose clock jumps believes living guests dead. D7 allows that, and its checker could not tell.
-        self.faults.weights[FaultKind::ClockJump as usize] = 0;
+    fn use_devices(&mut self) {
+        (self.devices, self.clients) = (true, 3);
         // Meta needs seconds to believe in a death.
         self.faulty = self.faulty.max(Duration::from_secs(25));
         self.faults.interval *= 2;
@@ -479,25 +430,16 @@ impl Options {
         self.volumes.iter_mut().for_each(|volume| volume.think *= 2);
     }
 
-    /// Guests also read sequentially, and clients read ahead of them.
-    pub fn use_scans(&mut self) {
+    fn use_scans(&mut self) {
         let rng = &mut Rng::stream(self.seed, "scans");
         for volume in &mut self.volumes {
             volume.scan_permille = *rng.pick(&[150, 400, 700]);
         }
     }
 
-    /// Whether this is one of the seeds with snapshots.
-    pub(super) fn draws_snapshots(&self) -> bool {
-        Rng::stream(self.seed, "with-snapshots").permille(SNAPSHOTS_PERMILLE)
-    }
-
-    /// Users work with snapshots, clones and rollbacks for as long as the faults last.
-    /// Without a focus the seed draws one.
-    pub fn use_snapshots(&mut self, focus: Option<Focus>) {
-        use Focus::{Clones, Instants, Merges, Mixed, Rollbacks};
-        let drawn = *Rng::stream(self.seed, "focus").pick(&[Mixed, Mixed, Mixed, Merges, Instants, Clones, Rollbacks]);
-        (self.snapshots, self.focus) = (true, focus.unwrap_or(drawn));
+    fn use_snapshots(&mut self) {
+        use Focus::{Instants, Merges, Mixed};
+        self.snapshots = true;
         if self.focus != Mixed {
             let mut volume = self.volumes[0].clone();
             (volume.bytes, volume.blocks_max) = (CHUNK_BYTES * 17 / 16, volume.blocks_max.min(3));
@@ -512,13 +454,8 @@ impl Options {
         self.pace();
     }
 
-    /// Whether this is one of the ordinary seeds that [`use_space`](Self::use_space).
-    pub(super) fn draws_space(&self) -> bool {
-        Rng::stream(self.seed, "with-space").permille(SPACE_PERMILLE)
-    }
-
     /// Devices have unequal sizes. An operator adds, weights and drains them, unless the seed has no faults.
-    pub fn use_space(&mut self) {
+    fn use_space(&mut self) {
         let rng = &mut Rng::stream(self.seed, "space");
         let groups = std::array::from_fn(|at| {
             self.volumes
@@ -578,44 +515,31 @@ impl Options {
     /// Room for losses: more nodes, time for replicas to be made anew, and no volume that one replica is enough for,
     /// since that may be the one that is lost.
     fn lose(&mut self, rng: &mut Rng) {
+        (self.loss, self.race) = (true, self.draw.scenario == Scenario::RacingLoss);
         (self.nodes, self.racks) = *rng.pick(&[(3, 0), (4, 0), (5, 0), (6, 0), (6, 3), (7, 4), (7, 4)]);
         self.rebuild_after = Duration::from_secs(*rng.pick(&[1, 6, 10]));
         self.faulty = rng.span(Duration::from_secs(15), Duration::from_secs(50));
         for volume in &mut self.volumes {
             volume.allow_single_replica = false;
         }
+        self.faults = loss_faults(rng, self.racks);
+        self.pace();
     }
 
-    /// In some seeds an operator empties nodes and adds some, whatever else goes wrong.
     fn operate(&mut self) {
-        let rng = &mut Rng::stream(self.seed, "operations");
-        if !rng.permille(OPERATIONS_PERMILLE) {
-            return;
-        }
-        self.late_nodes = *rng.pick(&[0, 1, 1, 1]);
+        self.late_nodes = *Rng::stream(self.seed, "operations").pick(&[0, 1, 1, 1]);
         self.nodes += self.late_nodes;
         self.add_faults(FaultKind::is_operation);
     }
 
-    /// In some seeds devices are full now and then, whatever else goes wrong.
     fn fill(&mut self) {
-        if Rng::stream(self.seed, "full").permille(FULL_PERMILLE) {
-            self.add_faults(|kind| kind == FaultKind::Full);
-            for volume in &mut self.volumes {
-                volume.regions.push(UNWRITTEN);
-            }
+        self.add_faults(|kind| kind == FaultKind::Full);
+        for volume in &mut self.volumes {
+            volume.regions.push(UNWRITTEN);
         }
     }
 
-    /// In some seeds volumes get new groups, whatever else goes wrong.
-    fn grow(&mut self) {
-        if Rng::stream(self.seed, "growth").permille(GROWTH_PERMILLE) {
-            self.gain_groups();
-        }
-    }
-
-    /// Lets volumes grow often, and get new groups by that.
-    pub fn gain_groups(&mut self) {
+    fn gain_groups(&mut self) {
         self.add_faults(|kind| kind == FaultKind::Grow);
         self.volumes.iter_mut().for_each(|volume| volume.gains_groups = true);
     }
@@ -683,8 +607,8 @@ fn volume(rng: &mut Rng) -> VolumeOptions {
     }
 }
 
-fn network(rng: &mut Rng, calm: bool) -> NetworkOptions {
-    let mut some = |odds: u32, high: u64| match !calm && rng.permille(odds) {
+fn network(rng: &mut Rng) -> NetworkOptions {
+    let mut some = |odds: u32, high: u64| match rng.permille(odds) {
         true => rng.within(1, high) as u32,
         false => 0,
     };
@@ -818,11 +742,11 @@ fn single_faults(rng: &mut Rng) -> FaultOptions {
 
 impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "seed {}: {}", self.seed, self.draw)?;
         writeln!(
             f,
-            "seed {}: {} metas, {} nodes ({} of them added later) in {} racks, {} clients, {} volumes, {} limits, {} store, {:?} of faults, {} operations at the \
+            "  {} metas, {} nodes ({} of them added later) in {} racks, {} clients, {} volumes, {} limits, {} store, {:?} of faults, {} operations at the \
              most, then {:?}; replicas are made anew after {:?}",
-            self.seed,
             self.metas,
             self.nodes,
             self.late_nodes,
@@ -845,43 +769,8 @@ impl fmt::Display for Options {
         if let Some(sizes) = self.sizes {
             writeln!(f, "  about space: {sizes:?}")?;
         }
-        if let Some(load) = self.qos {
-            writeln!(f, "  with limits: {load:?}")?;
-        }
-        if self.schedules {
-            let subject = if self.calendar { " and the calendar" } else { "" };
-            let subject = if self.sets { " of sets" } else { subject };
-            writeln!(f, "  about schedules{subject}")?;
-        }
-        if self.initiators {
-            writeln!(f, "  about remote hosts")?;
-        }
-        if self.disks_grow {
-            writeln!(f, "  disks grow")?;
-        }
         if let Some(compression) = self.compression {
             writeln!(f, "  {compression:?}")?;
-        }
-        if self.overflows {
-            writeln!(f, "  faults wait for overflowed dirty maps")?;
-        }
-        if self.strays {
-            writeln!(f, "  requests arrive late")?;
-        }
-        if let Some(plot) = self.plot {
-            writeln!(f, "  only plays of one kind: {plot:?}")?;
-        }
-        if self.changes_replicas {
-            writeln!(f, "  the number of replicas changes")?;
-        }
-        if self.vhost {
-            writeln!(f, "  guests use vhost-user")?;
-        }
-        if self.upgrade {
-            writeln!(f, "  feature levels are mixed")?;
-        }
-        if self.devices {
-            writeln!(f, "  most guests are block devices")?;
         }
         if self.snapshots {
             writeln!(f, "  with snapshots: {:?}", self.focus)?;
@@ -917,18 +806,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_seeds_fill_devices_under_named_guests() {
-        let fills = |options: &Options| options.faults.weights[FaultKind::Full as usize] > 0;
-        let filling = Vec::from_iter((1..=200).map(Options::of_seed).filter(fills));
-        assert!(filling.len() >= 20, "{}", filling.len());
-        assert!(filling.iter().any(|options| options.names));
-    }
-
-    #[test]
-    fn options_chosen_by_seeds_are_valid() {
+    fn what_seeds_choose_is_possible() {
         let mut kinds = BTreeSet::new();
-        for seed in 0..500 {
-            let options = Options::of_seed(seed);
+        for seed in 0..1000 {
+            let options = Options::new(seed, &Overrides::default());
             for volume in &options.volumes {
                 kinds.insert((volume.copies, volume.write_quorum));
                 assert!(volume.copies <= options.places(), "{options}");

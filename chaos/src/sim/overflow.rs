@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::replication::{MemberRole, MemberStatus};
+use cairn_testkit::rng::Rng;
 
 use super::options::Options;
 use super::world::World;
@@ -13,20 +14,18 @@ use super::world::World;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Options {
-    /// A seed with one faulty node and one volume with three replicas, whose dirty maps overflow.
-    pub fn with_overflows(seed: u64) -> Options {
-        let mut options = Options::with_one_faulty_node(seed);
-        (options.overflows, options.tiny_limits) = (true, true);
+    /// Configures one faulty node, and one volume with three replicas whose dirty maps overflow.
+    pub(super) fn use_overflows(&mut self, rng: &mut Rng) {
+        self.use_single_fault(rng);
+        (self.nodes, self.overflows, self.tiny_limits) = (3, true, true);
         // A fault must outlast the bound on the time of an operation.
-        (options.faulty, options.faults.span) = (Duration::from_secs(10), Duration::from_secs(20));
+        (self.faulty, self.faults.span) = (Duration::from_secs(10), Duration::from_secs(20));
         // A member falls behind if many writes are in flight and its latency varies.
-        options.network.delay = Duration::from_millis(2);
-        options.volumes.truncate(1);
-        options.set_copies(3);
-        let volume = &mut options.volumes[0];
+        self.network.delay = Duration::from_millis(2);
+        self.volumes.truncate(1);
+        let volume = &mut self.volumes[0];
         (volume.depth, volume.think) = (8, Duration::from_millis(40));
         (volume.regions, volume.blocks_max) = (vec![(0, 64)], volume.blocks_max.min(3));
-        options
     }
 }
 

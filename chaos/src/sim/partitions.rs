@@ -15,6 +15,7 @@ use super::actors::address_of;
 use super::ending::Goal;
 use super::options::{Ending, Options};
 use super::process::Process;
+use super::swarm::Feature;
 use super::world::{SessionPhase, World};
 use crate::checker::history::Violation;
 
@@ -40,10 +41,8 @@ pub(super) enum Partition {
 }
 
 impl Partition {
-    /// Returns the partition of a seed. Seeds that lose or fill devices, or that have a phase of their own, have none.
+    /// Returns the partition of a seed.
     pub(super) fn of(options: &Options) -> Option<Partition> {
-        let is_special = options.loss || options.rot || options.hostile || options.size || options.schedules;
-        let is_plain = options.recoveries == 0 && options.sizes.is_none() && options.qos.is_none() && !options.devices;
         let kinds = [
             Partition::OneNode,
             Partition::NoSpare,
@@ -51,8 +50,18 @@ impl Partition {
             Partition::NodeCutOff,
         ];
         let kind = *Rng::stream(options.seed, "partition").pick(&kinds);
-        let can_end = kind != Partition::NodeCutOff || options.ending != Ending::Held;
-        (!is_special && is_plain && can_end && options.rebuild_after <= Duration::from_secs(10)).then_some(kind)
+        options.draw.has(Feature::LastingPartition).then_some(kind)
+    }
+}
+
+impl Options {
+    pub(super) fn use_lasting_partition(&mut self) {
+        // The replica must move within the seed.
+        self.rebuild_after = self.rebuild_after.min(Duration::from_secs(10));
+        // Only a volume without a holder gets a repair worker.
+        if Partition::of(self) == Some(Partition::NodeCutOff) && self.ending == Ending::Held {
+            self.ending = Ending::Released;
+        }
     }
 }
 

@@ -32,23 +32,13 @@ pub enum QosLoad {
 }
 
 impl Options {
-    /// What an ordinary seed does with limits. With `always` each does something.
-    pub(super) fn draws_qos(&self, always: bool) -> Option<QosLoad> {
-        match Rng::stream(self.seed, "with-qos").below(if always { 5 } else { 100 }) {
-            0 => Some(QosLoad::Saturated),
-            // These seeds bound the time of each operation.
-            1..5 if !self.single_fault => Some(QosLoad::WithFaults),
-            _ => None,
-        }
-    }
-
-    /// A seed in which guests saturate one device.
-    pub fn saturated(seed: u64) -> Options {
-        let mut options = Options::at_size(seed);
-        (options.size, options.tiny_limits, options.qos) = (false, false, Some(QosLoad::Saturated));
-        (options.nodes, options.clients, options.ops_max, options.probe_permille) = (1, 4, u32::MAX, 0);
-        (options.disk.latency, options.disk.block_time) = (Duration::from_micros(100), Duration::from_millis(1));
-        options.disk.bytes = 96 << 20;
+    /// Configures a seed in which guests saturate one device.
+    pub(super) fn use_saturation(&mut self) {
+        self.use_size();
+        (self.size, self.tiny_limits, self.qos) = (false, false, Some(QosLoad::Saturated));
+        (self.nodes, self.clients, self.ops_max, self.probe_permille) = (1, 4, u32::MAX, 0);
+        (self.disk.latency, self.disk.block_time) = (Duration::from_micros(100), Duration::from_millis(1));
+        self.disk.bytes = 96 << 20;
         let volume = |depth| VolumeOptions {
             bytes: 4 << 20,
             regions: vec![(0, 1024)],
@@ -58,10 +48,9 @@ impl Options {
             think: Duration::ZERO,
             copies: 1,
             write_quorum: 1,
-            ..options.volumes[0].clone()
+            ..self.volumes[0].clone()
         };
-        options.volumes = DEPTHS.map(volume).into();
-        options
+        self.volumes = DEPTHS.map(volume).into();
     }
 }
 

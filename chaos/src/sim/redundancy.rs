@@ -22,11 +22,6 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The first ordinary seed that may change the number of replicas. Lower seeds keep their draws, because the known
-/// seeds of planted bugs and of tests depend on them.
-const FIRST_SEED: u64 = 90_000_001;
-/// Share of the ordinary seeds that change it, of those that can.
-const PERMILLE: u32 = 500;
 /// Virtual time in which a change must finish once everything has healed. A dead holder is given a minute first.
 const FINISH_BOUND: Duration = Duration::from_secs(480);
 /// Virtual time after which no request of the operator is in flight any more.
@@ -55,22 +50,7 @@ impl Changes {
 }
 
 impl Options {
-    /// Whether this is one of the ordinary seeds that [`change_replicas`](Self::change_replicas).
-    pub(super) fn draws_replica_changes(&self) -> bool {
-        self.seed >= FIRST_SEED && Rng::stream(self.seed, "with-replica-changes").permille(PERMILLE)
-    }
-
-    /// Whether the leader omits the notice `few-replicas`. Its log entry would shift the draws of the lower seeds.
-    pub(super) fn omits_few_replicas(&self) -> bool {
-        self.seed < FIRST_SEED && !self.changes_replicas
-    }
-
-    /// Lets the operator change the number of replicas. A seed that bounds the time of each operation stays as it is,
-    /// because a group may need all its members during a change.
-    pub fn change_replicas(&mut self) {
-        if self.single_fault {
-            return;
-        }
+    pub(super) fn change_replicas(&mut self) {
         self.changes_replicas = true;
         // A holder learns of each step of a change with its next report, so a change takes seconds.
         let longer = Duration::from_secs(20);
@@ -222,22 +202,5 @@ impl World {
         }
         let quorum = usize::from(state.volumes().get(&group.volume)?.quorums().write_quorum);
         Some((nodes.clone(), quorum.min(nodes.len())))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_new_seeds_change_the_number_of_replicas_by_themselves() {
-        let count = |first: u64| {
-            let seeds = first..first + 200;
-            seeds
-                .filter(|seed| Options::of_seed(*seed).draws_replica_changes())
-                .count()
-        };
-        assert_eq!(count(FIRST_SEED - 200), 0);
-        assert!((70..130).contains(&count(FIRST_SEED)));
     }
 }

@@ -6,16 +6,17 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use cairn_meta::state::State;
 use cairn_proto::ids::{ChunkIndex, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 
 use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
-use super::compression;
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
 use super::qos::QosLoad;
+use super::swarm::{Draw, Overrides};
 use super::trace::{Keep, Trace};
 use super::world::{Event, SessionPhase, Slot, World};
 use crate::checker::history::{Checked, Op, Violation};
@@ -44,6 +45,8 @@ pub struct Report {
     pub seed: u64,
     /// What is broken; `None` if nothing is.
     pub broken: Option<Violation>,
+    /// Its scenario and features.
+    pub draw: Draw,
     /// What the seed chose.
     pub options: String,
     /// How much was done.
@@ -68,8 +71,6 @@ pub struct Stats {
     pub errors: BTreeMap<String, u64>,
     /// Sessions.
     pub sessions: u64,
-    /// Targets of migrations over vhost-user that were served.
-    pub migrations: u64,
     /// Frames that arrived.
     pub frames: u64,
     /// Replicas that coordinators sent, and that arrived.
@@ -92,6 +93,14 @@ pub struct Stats {
     pub undecided: u64,
     /// CPU time, in microseconds.
     pub cpu_us: u64,
+}
+
+impl Stats {
+    /// Returns the value of the counter `name`, whichever table has it.
+    pub fn count(&self, name: &str) -> u64 {
+        let tables = [&self.faults, &self.snapshots, &self.compression];
+        tables.iter().filter_map(|table| table.get(name)).sum()
+    }
 }
 
 thread_local! {
@@ -118,142 +127,9 @@ pub fn install_panic_hook() {
     });
 }
 
-/// The store implementation that simulated nodes use.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StoreKind {
-    /// Production's.
-    Production,
-    /// The model of a store.
-    Model,
-}
-
-/// Overrides that force certain options, regardless of what the seed would choose.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Overrides {
-    /// The store that nodes run on.
-    pub store: Option<StoreKind>,
-    /// The replicas of all volumes.
-    pub copies: Option<u8>,
-    /// Whether all metadata is lost.
-    pub recover: bool,
-    /// Whether guests use vhost-user. Metadata is not lost then.
-    pub vhost: bool,
-    /// Whether most guests are block devices. Metadata is not lost then.
-    pub devices: Option<bool>,
-    /// Whether users work with snapshots.
-    pub snapshots: Option<bool>,
-    /// Whether guests also read sequentially.
-    pub scans: bool,
-    /// Whether volumes get new groups.
-    pub grow: bool,
-    /// Whether the operator changes the number of replicas of volumes.
-    pub change_replicas: bool,
-    /// Whether requests of split holders arrive late.
-    pub strays: bool,
-    /// Whether a hostile holder and a hostile node work beside the guests. Users work with snapshots then.
-    pub hostile: bool,
-    /// Whether devices have unequal sizes, and are balanced.
-    pub space: bool,
-    /// Whether nodes compress. Not in seeds about size, schedules or a saturated device.
-    pub compression: Option<bool>,
-    /// Whether volumes have limits, floors and weights.
-    pub qos: bool,
-    /// Whether feature levels are mixed. A seed chooses all else as without that.
-    pub upgrade: super::upgrade::Mixing,
-    /// Whether the seed is about size. Nothing else is given then.
-    pub size: bool,
-    /// Whether the seed is about schedules, the trash and expiry. Nothing else is given then.
-    pub schedules: bool,
-    /// Whether the seed is about remote hosts. Nothing else is given then.
-    pub initiators: bool,
-}
-
 /// Runs a seed. The trace is given back with as much text as was asked for.
-pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
-    run_seed_with(seed, Overrides::default(), keep)
-}
-
-/// Runs a seed that does not choose everything by itself.
-pub fn run_seed_with(seed: u64, mut overrides: Overrides, keep: Keep) -> (Report, Trace) {
-    if overrides.initiators {
-        return run(Options::with_initiators(seed), keep);
-    }
-    let upgrade = std::mem::take(&mut overrides.upgrade).includes(seed);
-    let must_compress = overrides.compression == Some(true);
-    let compresses = overrides
-        .compression
-        .take()
-        .unwrap_or_else(|| compression::is_drawn(seed));
-    let may_draw_devices = Overrides {
-        hostile: false,
-        ..overrides
-    } == Overrides::default();
-    // Without block devices, a seed chooses all else as usual.
-    overrides.devices.take_if(|are_used| !*are_used);
-    let mut options = match overrides.strays {
-        true => Options::with_strays(seed),
-        false if compresses && overrides.store != Some(StoreKind::Model) && compression::draws_rot(seed) => {
-            Options::with_rot(seed)
-        }
-        false => Options::of_seed(seed),
-    };
-    let may_draw_subject = overrides == Overrides::default() && !must_compress;
-    if overrides.size || (may_draw_subject && options.draws_size()) {
-        return run(Options::at_size(seed), keep);
-    }
-    if overrides.schedules || (may_draw_subject && options.draws_schedules()) {
-        return match seed % 2 {
-            0 => run(Options::with_calendar(seed), keep),
-            _ if seed % 6 == 5 => run(Options::with_sets(seed), keep),
-            _ => run(Options::with_schedules(seed), keep),
-        };
-    }
-    options.qos = options
-        .draws_qos(overrides.qos)
-        .filter(|_| overrides.qos || may_draw_subject);
-    if options.qos == Some(QosLoad::Saturated) {
-        return run(Options::saturated(seed), keep);
-    }
-    if overrides.devices.is_some() {
-        options.use_devices();
-    } else if !overrides.vhost && (overrides.recover || options.draws_recovery()) {
-        options.lose_metadata();
-    } else if overrides.vhost || options.draws_vhost() {
-        options.use_vhost();
-    } else if may_draw_devices && options.draws_devices() {
-        options.use_devices();
-    }
-    (options.hostile, options.upgrade) = (overrides.hostile, upgrade);
-    if overrides
-        .snapshots
-        .unwrap_or(overrides.hostile || options.draws_snapshots())
-    {
-        options.use_snapshots(None);
-    }
-    if overrides.grow {
-        options.gain_groups();
-    }
-    if overrides.space || (overrides == Overrides::default() && options.draws_space()) {
-        options.use_space();
-    }
-    if overrides.scans {
-        options.use_scans();
-    }
-    if let Some(store) = overrides.store {
-        options.model_store = store == StoreKind::Model;
-    }
-    if compresses && overrides.store != Some(StoreKind::Model) {
-        options.use_compression();
-    }
-    if let Some(copies) = overrides.copies {
-        options.set_copies(copies);
-    }
-    options.twins = overrides == Overrides::default() && options.draws_twins();
-    options.disks_grow = options.draws_disk_growth();
-    if overrides.change_replicas || (overrides == Overrides::default() && options.draws_replica_changes()) {
-        options.change_replicas();
-    }
-    run(options, keep)
+pub fn run_seed(seed: u64, overrides: &Overrides, keep: Keep) -> (Report, Trace) {
+    run(Options::new(seed, overrides), keep)
 }
 
 /// Runs a world of these options.
@@ -264,6 +140,7 @@ pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     let _signatures = cairn_proto::keys::cache::SignatureCache::enable();
     let words = options.to_string();
     let seed = options.seed;
+    let draw = options.draw.clone();
     let mut world = World::new(options, Trace::new(keep));
     PANIC.set(Some(String::new()));
     let result = catch_unwind(AssertUnwindSafe(|| world.live()));
@@ -283,6 +160,7 @@ pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     let report = Report {
         seed,
         broken,
+        draw,
         options: words,
         stats,
         hash: trace.hash(),
@@ -344,17 +222,18 @@ impl World {
     }
 
     fn stats(&self) -> Stats {
+        let mut faults = self.faulting.counts.clone();
+        faults.insert("vhost-migrations", self.names.served_targets());
         Stats {
             events: self.trace.events(),
             ops: self.history.ops().len() as u64,
             done: self.ops_done,
             errors: self.errors.clone(),
             sessions: self.sessions.len() as u64,
-            migrations: self.names.served_targets(),
             frames: self.net.counts.frames,
             copies: self.net.counts.copies,
             fetched: self.net.counts.fetched,
-            faults: self.faulting.counts.clone(),
+            faults,
             snapshots: self.users.counts.clone(),
             compression: self.compression_counts(),
             virtual_ms: self.now().as_nanos() / 1_000_000,
@@ -410,6 +289,13 @@ impl World {
         self.collect_network();
         if !self.run_until(SET_UP_BOUND, |world| world.is_set_up())? {
             return Err(self.broken("a cluster gets up", "the volumes could not be created".to_string()));
+        }
+        let is_degraded = |state: &State| {
+            let mut groups = state.groups().iter();
+            groups.any(|(id, group)| group.in_sync.len() < state.volumes()[&id.volume].replicas.into())
+        };
+        if self.newest_state().is_some_and(is_degraded) {
+            self.faulting.counts.insert("created-degraded", 1);
         }
         Ok(())
     }
@@ -668,14 +554,14 @@ mod tests {
     use crate::sim::nemesis::FaultKind;
     use crate::sim::network::NetworkOptions;
     use crate::sim::options::{Ending, FaultOptions, UNWRITTEN};
+    use crate::sim::swarm::Scenario;
 
     #[test]
     fn cluster_without_nodes_fails_to_start_and_verdict_reports_it() {
         let options = Options {
             nodes: 0,
-            late_nodes: 0,
             metas: 3,
-            ..Options::of_seed(1)
+            ..Options::new(1, &Scenario::Calm.with(&[]))
         };
         let (report, _) = run(options, Keep::Hash);
         assert_eq!(report.broken.map(|broken| broken.promise), Some("a cluster gets up"));
@@ -692,16 +578,11 @@ mod tests {
         for seed in 1..7 {
             let mut options = Options {
                 nodes: 3,
-                late_nodes: 0,
                 clients: 2,
-                racks: 0,
-                single_fault: false,
-                rot: false,
-                loss: false,
-                race: false,
                 network: CALM,
-                ..Options::of_seed(seed)
+                ..Options::new(seed, &Scenario::Calm.with(&[]))
             };
+            options.set_copies(3);
             options.faults = FaultOptions {
                 interval: Duration::from_millis(500),
                 span: Duration::from_millis(1000),
@@ -727,19 +608,15 @@ mod tests {
         let mut options = Options {
             metas: 1,
             nodes: 4,
-            late_nodes: 0,
             clients: 1,
-            racks: 0,
-            single_fault: false,
-            rot: false,
             loss: true,
-            model_store: false,
             faulty: Duration::from_secs(8),
             rebuild_after,
             ending: Ending::Released,
-            ..Options::of_seed(1)
+            ..Options::new(1, &Scenario::Calm.with(&[]))
         };
         options.volumes.truncate(1);
+        options.set_copies(3);
         options.volumes[0].allow_single_replica = false;
         options.volumes[0].think = Duration::from_millis(100);
         options.network = CALM;

@@ -108,44 +108,29 @@ impl Schedules {
 }
 
 impl Options {
-    /// Whether this is one of the ordinary seeds that are about schedules.
-    pub(super) fn draws_schedules(&self) -> bool {
-        self.seed % 25 == 13
-    }
-
-    /// Returns the options of a seed about schedules. All of its faults heal.
-    pub fn with_schedules(seed: u64) -> Options {
+    /// Configures a seed about schedules. All of its faults heal.
+    pub(super) fn use_schedules(&mut self) {
         use FaultKind::*;
-        let rng = &mut Rng::stream(seed, "schedule-options");
-        let mut options = Options::of_seed(seed);
-        options.schedules = true;
-        options.metas = *rng.pick(&[3, 3, 5]);
-        options.nodes = *rng.pick(&[3, 4]);
-        options.late_nodes = 0;
-        options.racks = 0;
-        options.single_fault = false;
-        options.loss = false;
-        options.race = false;
-        options.rot = false;
-        options.names = false;
-        options.ending = Ending::Held;
-        options.faulty = rng.span(Duration::from_secs(170), Duration::from_secs(260));
-        options.ops_max = 400;
-        options.faults.interval = Duration::from_secs(*rng.pick(&[4, 10, 25]));
-        options.faults.span = Duration::from_secs(*rng.pick(&[1, 4]));
-        options.faults.weights = FaultKind::ALL.map(|kind| match kind {
+        let rng = &mut Rng::stream(self.seed, "schedule-options");
+        self.schedules = true;
+        self.metas = *rng.pick(&[3, 3, 5]);
+        self.nodes = *rng.pick(&[3, 4]);
+        self.ending = Ending::Held;
+        self.faulty = rng.span(Duration::from_secs(170), Duration::from_secs(260));
+        self.ops_max = 400;
+        self.faults.interval = Duration::from_secs(*rng.pick(&[4, 10, 25]));
+        self.faults.span = Duration::from_secs(*rng.pick(&[1, 4]));
+        self.faults.weights = FaultKind::ALL.map(|kind| match kind {
             KillMeta | KillNode | KillClient | PowerAll | Freeze | Isolate | OneWay | SplitMeta | TakeOver => {
                 kind.weight()
             }
             _ => 0,
         });
-        options.volumes.truncate(2);
-        options.set_copies(3);
-        for volume in &mut options.volumes {
+        self.volumes.truncate(2);
+        for volume in &mut self.volumes {
             volume.depth = 1;
             volume.think = Duration::from_secs(3);
         }
-        options
     }
 }
 

@@ -82,14 +82,13 @@ impl Sets {
 }
 
 impl Options {
-    /// Returns the options of a seed about sets. All of its faults heal.
-    pub fn with_sets(seed: u64) -> Options {
-        let mut options = Options::with_schedules(seed);
-        options.sets = true;
-        if let [only] = &options.volumes[..] {
-            options.volumes.push(only.clone());
+    /// Configures a seed about sets.
+    pub(super) fn use_sets(&mut self) {
+        self.use_schedules();
+        self.sets = true;
+        if let [only] = &self.volumes[..] {
+            self.volumes.push(only.clone());
         }
-        options
     }
 }
 

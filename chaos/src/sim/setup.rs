@@ -84,7 +84,6 @@ pub(super) struct Setup {
     planted: Planted,
     hostile: Option<u64>,
     disks_grow: bool,
-    omits_few_replicas: bool,
 }
 
 impl Setup {
@@ -130,7 +129,6 @@ impl Setup {
             planted: options.planted,
             hostile: options.hostile.then_some(options.seed),
             disks_grow: options.disks_grow,
-            omits_few_replicas: options.omits_few_replicas(),
         }
     }
 
@@ -270,7 +268,7 @@ impl Setup {
 
     /// The clock of a process: it goes on while the process does not run.
     pub(super) fn clock(&self, process: Process, options: &Options) -> Clock {
-        let mut rng = Rng::stream(options.seed, &clock_stream(process));
+        let mut rng = Rng::stream(options.seed, &format!("clock-{process}"));
         let drift = rng.within(0, 2 * options.drift_ppm) as i64 - options.drift_ppm as i64;
         let mut clock = Clock::new(rng.within(0, 1 << 40), drift);
         if options.calendar {
@@ -295,7 +293,6 @@ impl Setup {
                 log: self.logs.remove(&process).expect("its earlier run gave the log back"),
                 rng: Rng::stream(self.seed, &format!("meta-{index}-{run}")),
                 planted: self.planted,
-                omits_few_replicas: self.omits_few_replicas,
             }))),
             Process::Node(index) => {
                 let setup = NodeSetup {
@@ -566,13 +563,4 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     }
     limits.replication.planted = options.planted;
     limits
-}
-
-/// The name of the random numbers of a process's clock. What a seed does depends on it, so it stays as it is when a
-/// process is called otherwise: tests and `chaos canary` know seeds by what they do.
-fn clock_stream(process: Process) -> String {
-    match process {
-        Process::RepairWorker(index) => format!("clock-caretaker-{index}"),
-        process => format!("clock-{process}"),
-    }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use cairn_testkit::rng::Rng;
 
 use super::guest::Plan;
-use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
 use super::options::{Options, VolumeOptions};
 use super::process::Process;
@@ -74,31 +73,21 @@ const FAULTS: [Fault; 9] = [
 const CLIENT: Process = Process::Client(0);
 
 impl Options {
-    /// Whether this is one of the ordinary seeds that are about size.
-    pub(super) fn draws_size(&self) -> bool {
-        self.seed % 50 == 49
-    }
-
-    /// A seed about size.
-    pub fn at_size(seed: u64) -> Options {
-        let mut options = Options::of_seed(seed);
-        (options.size, options.tiny_limits, options.model_store) = (true, true, false);
-        (options.nodes, options.late_nodes, options.racks, options.clients) = (3, 0, 0, 1);
-        (options.single_fault, options.loss, options.race, options.rot) = (false, false, false, false);
-        (options.names, options.rebuild_after) = (false, Duration::from_secs(600));
-        options.faults.weights = [0; FaultKind::COUNT];
-        options.network = NetworkOptions::calm(Duration::from_micros(100));
+    /// Configures a seed about size.
+    pub(super) fn use_size(&mut self) {
+        (self.size, self.tiny_limits) = (true, true);
+        (self.nodes, self.clients, self.rebuild_after) = (3, 1, Duration::from_secs(600));
+        self.network = NetworkOptions::calm(Duration::from_micros(100));
         // A device that reads much faster than it flushes would get far with the comparison during the seal alone.
-        (options.disk.latency, options.disk.flush_latency) = (Duration::from_millis(2), Duration::from_millis(1));
-        options.volumes = vec![VolumeOptions {
+        (self.disk.latency, self.disk.flush_latency) = (Duration::from_millis(2), Duration::from_millis(1));
+        self.volumes = vec![VolumeOptions {
             bytes: (HELD * STRIDE_BLOCKS * 4096).next_multiple_of(1 << 20),
             regions: (0..HELD).map(|block| (block * STRIDE_BLOCKS, 1)).collect(),
             copies: 3,
             write_quorum: 2,
             allow_single_replica: false,
-            ..options.volumes[0].clone()
+            ..self.volumes[0].clone()
         }];
-        options
     }
 }
 

@@ -21,8 +21,8 @@ use cairn_testkit::rng::Rng;
 
 use super::faulting::Strike;
 use super::guest::Aim;
-use super::options::Scenario;
 use super::process::Process;
+use super::swarm::Scenario;
 use super::wire::kinds;
 use super::world::{Event, SessionPhase, World};
 use crate::checker::history::Violation;
@@ -176,11 +176,7 @@ impl World {
             return;
         }
         let rng = &mut self.faulting.rng;
-        let steps = match self.options.plot {
-            Some(plot) => steps_of(plot, rng),
-            None if self.options.strays => steps_with_strays(rng),
-            None => steps(rng),
-        };
+        let steps = steps_of(self.options.draw.scenario, rng);
         self.note_play(format_args!(
             "group {group} blocks {focus:?} members {members:?}: {steps:?}"
         ));
@@ -447,13 +443,15 @@ fn steps(rng: &mut Rng) -> Vec<Step> {
     }
 }
 
-/// The steps of a play in a seed that has only plays of one kind.
-fn steps_of(plot: Scenario, rng: &mut Rng) -> Vec<Step> {
-    match plot {
+/// Draws the steps of a play in `scenario`.
+fn steps_of(scenario: Scenario, rng: &mut Rng) -> Vec<Step> {
+    match scenario {
         Scenario::MissedRepair => missed_repair(rng),
         Scenario::HeldWrite => held_write(rng),
         Scenario::LateWitness => late_witness(rng),
         Scenario::LostStandIn => lost_stand_in(rng),
+        Scenario::Strays => steps_with_strays(rng),
+        _ => steps(rng),
     }
 }
 
@@ -716,9 +714,9 @@ mod tests {
     #[test]
     fn generated_steps_refer_only_to_existing_holders() {
         let mut rng = Rng::new(1);
-        let plots =
-            [Scenario::HeldWrite, Scenario::LateWitness, Scenario::LostStandIn].map(|plot| steps_of(plot, &mut rng));
-        for steps in (0..2000).map(|_| steps_with_strays(&mut rng)).chain(plots) {
+        let scripts = [Scenario::HeldWrite, Scenario::LateWitness, Scenario::LostStandIn]
+            .map(|scenario| steps_of(scenario, &mut rng));
+        for steps in (0..2000).map(|_| steps_with_strays(&mut rng)).chain(scripts) {
             let mut holders = 1;
             for step in steps {
                 let holder = match step {

@@ -20,24 +20,10 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The share of seeds with a twin, of those that can have one.
-const TWINS_PERMILLE: u32 = 300;
 /// Virtual time in which the status must report a twin, once all other faults have ended.
 const REPORT_BOUND: Duration = Duration::from_secs(60);
 /// Time for which the original is down. It exceeds an election and the silence after which a disk may move.
 const DOWNTIME: Duration = Duration::from_secs(9);
-
-impl Options {
-    /// Whether a twin can run in this seed. Its original restarts, which seeds that limit their faults don't allow.
-    pub(super) fn suits_twins(&self) -> bool {
-        self.has_faults() && !self.single_fault && !self.rot && !self.loss && self.recoveries == 0
-    }
-
-    /// Whether this is one of the ordinary seeds with a twin.
-    pub(super) fn draws_twins(&self) -> bool {
-        self.suits_twins() && Rng::stream(self.seed, "with-twins").permille(TWINS_PERMILLE)
-    }
-}
 
 /// The course of a seed's twin.
 struct Plan {

@@ -20,8 +20,6 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The share of seeds that mix levels, where each seed chooses.
-const MIXED_PERMILLE: u32 = 300;
 /// The share of processes that have the new program from the start. Without them a new member would seldom lead.
 const AHEAD_PERMILLE: u32 = 300;
 /// How long a restart takes.
@@ -29,24 +27,6 @@ const RESTART: (Duration, Duration) = (Duration::from_millis(10), Duration::from
 
 /// Pause between two attempts to finish the upgrade, once all programs are installed.
 const FINISH_PAUSE: Duration = Duration::from_millis(500);
-
-/// Which seeds mix levels.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, clap::ValueEnum)]
-pub enum Mixing {
-    /// None
-    #[default]
-    Never,
-    /// Each seed chooses
-    Sometimes,
-    /// All, except those about size or a saturated device
-    Always,
-}
-
-impl Mixing {
-    pub(super) fn includes(self, seed: u64) -> bool {
-        self == Mixing::Always || (self == Mixing::Sometimes && Rng::stream(seed, "mixed").permille(MIXED_PERMILLE))
-    }
-}
 
 /// The feature level that each simulated process runs, and the remaining upgrade plan.
 pub struct Levels {

@@ -1,20 +1,7 @@
 //! Remote hosts in the model and in the simulator (rules NV2, NV4, NV5 and NV7).
 
 use cairn_chaos::model::initiators::{RULES, search};
-use cairn_chaos::sim::options::Options;
-use cairn_chaos::sim::run::{Report, run};
-use cairn_chaos::sim::trace::Keep;
-
-/// Runs a seed that must keep all promises.
-fn run_kept(seed: u64) -> Report {
-    let (report, _) = run(Options::with_initiators(seed), Keep::Hash);
-    assert!(
-        report.broken.is_none(),
-        "{:?}\nreplay: chaos sim --initiators --seed {seed} --trace",
-        report.broken
-    );
-    report
-}
+use cairn_chaos::sim::swarm::Scenario;
 
 #[test]
 fn remote_host_model_holds_unless_a_rule_is_omitted() {
@@ -25,18 +12,9 @@ fn remote_host_model_holds_unless_a_rule_is_omitted() {
 }
 
 #[test]
-fn a_restarted_export_keeps_its_volume_before_its_first_report() {
-    run_kept(90_604_481);
-}
-
-#[test]
-fn seed_with_remote_hosts_is_deterministic() {
-    assert_eq!(run(Options::with_initiators(1), Keep::All).0.hash, run_kept(1).hash);
-}
-
-#[test]
-fn remote_hosts_fail_over_race_and_are_denied_in_the_first_seeds() {
-    let mut missing = vec![
+fn remote_hosts_fail_over_race_and_are_denied() {
+    let overrides = Scenario::Initiators.with(&[]);
+    let report = overrides.assert_reaches(&[
         "host-moves",
         "host-failovers",
         "host-late-commands",
@@ -48,9 +26,6 @@ fn remote_hosts_fail_over_race_and_are_denied_in_the_first_seeds() {
         "host-compares-lost",
         "host-renewals",
         "full",
-    ];
-    for report in (1..=40).map(run_kept) {
-        missing.retain(|counter| !report.stats.faults.contains_key(counter));
-    }
-    assert!(missing.is_empty(), "{missing:?} never occurred");
+    ]);
+    assert_eq!(overrides.assert_passes(report.seed).hash, report.hash);
 }

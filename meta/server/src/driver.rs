@@ -398,7 +398,6 @@ impl Driver {
             started_at: Time::ZERO,
             started_unix_ms: unix_ms(),
             planted,
-            omits_few_replicas: false,
         });
         Driver {
             leader,

@@ -15,9 +15,6 @@ use crate::state::placement::Site;
 
 /// Returns a notice for each such volume that the caller may see, and for each that is still getting more replicas.
 pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
-    if cluster.leader.omits_few_replicas() {
-        return Vec::new();
-    }
     let state = cluster.state;
     let is_visible = |id: &VolumeId| cluster.may_access(access, Rpc::GetVolume, *id);
     let changing = state.changing_volumes().filter(is_visible);

@@ -83,8 +83,6 @@ pub struct LeaderConfig {
     pub started_unix_ms: u64,
     /// The deliberate bug to enable, for checking that tests detect it. Normally `Planted::Nothing`.
     pub planted: Planted,
-    /// Omits the notice `few-replicas`. Only the simulator sets this, in the seeds whose traces must not change.
-    pub omits_few_replicas: bool,
 }
 
 /// The soft state and the duties of the metadata leader.
@@ -198,11 +196,6 @@ impl Leader {
         };
         leader.term.observations.planted = leader.config.planted;
         leader
-    }
-
-    /// See [`LeaderConfig::omits_few_replicas`].
-    pub(crate) fn omits_few_replicas(&self) -> bool {
-        self.config.omits_few_replicas
     }
 
     /// Forgets what was reported under the previous leader or term. Returns the old state, because freeing the

@@ -70,8 +70,6 @@ pub struct MetaSetup {
     /// Random stream for the duration of flushes.
     pub rng: Rng,
     pub planted: Planted,
-    /// See [`LeaderConfig::omits_few_replicas`].
-    pub omits_few_replicas: bool,
     /// Source of false reports, in a seed with a hostile holder and a hostile node.
     pub lies: Option<Lies>,
 }
@@ -98,7 +96,6 @@ pub struct MetaActor {
     /// The sender information that accompanies each of this server's Raft messages, without the wall clock.
     info: Rc<MemberInfo>,
     planted: Planted,
-    omits_few_replicas: bool,
     cluster: ClusterId,
     rebuild_after_ms: u64,
     flush: Duration,
@@ -150,7 +147,6 @@ impl MetaActor {
             leader: Leader::default(),
             info: info.into(),
             planted: setup.planted,
-            omits_few_replicas: setup.omits_few_replicas,
             cluster: setup.cluster,
             rebuild_after_ms: setup.rebuild_after.as_millis() as u64,
             flush: setup.flush,
@@ -225,7 +221,6 @@ impl MetaActor {
             started_at: ctx.now,
             started_unix_ms: ctx.unix_ms,
             planted: self.planted,
-            omits_few_replicas: self.omits_few_replicas,
         });
         self.node.tick(ctx.now);
         self.drive(ctx);

@@ -175,14 +175,12 @@ fn stops(rules: &Rules, rng: &mut Rng) -> VecDeque<u64> {
 }
 
 impl Options {
-    /// Returns the options of a seed about the calendar. All of its faults heal.
-    pub fn with_calendar(seed: u64) -> Options {
-        Options {
-            calendar: true,
-            // The faults must last as long as the movers fail jobs.
-            ops_max: 2000,
-            ..Options::with_schedules(seed)
-        }
+    /// Configures a seed about the calendar.
+    pub(super) fn use_calendar(&mut self) {
+        self.use_schedules();
+        self.calendar = true;
+        // The faults must last as long as the movers fail jobs.
+        self.ops_max = 2000;
     }
 }
 

@@ -13,6 +13,7 @@ use crate::sim::nemesis::FaultKind;
 use crate::sim::network::NetworkOptions;
 use crate::sim::options::{Ending, Options};
 use crate::sim::process::Process;
+use crate::sim::swarm::Scenario;
 use crate::sim::trace::{Keep, Trace};
 
 /// Returns a cluster with one spare node, in which a volume was written without faults and then released.
@@ -20,19 +21,13 @@ fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
     let mut options = Options {
         metas: 1,
         nodes: replicas + 1,
-        late_nodes: 0,
         clients: 1,
-        racks: 0,
-        single_fault: false,
-        rot: false,
-        loss: false,
-        model_store: false,
         faulty: Duration::from_secs(2),
         rebuild_after: Duration::from_secs(6),
         ending: Ending::Released,
         network: NetworkOptions::calm(Duration::from_micros(100)),
         planted,
-        ..Options::of_seed(1)
+        ..Options::new(1, &Scenario::Calm.with(&[]))
     };
     options.volumes.truncate(1);
     options.set_copies(replicas);

@@ -1,0 +1,242 @@
+//! The table of everything that never meets in one seed, and why.
+
+use std::fmt;
+
+use super::{Feature as F, Scenario as S};
+use crate::sim::nemesis::FaultKind as K;
+
+/// One side of an exclusion.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Part {
+    /// A scenario.
+    Scenario(S),
+    /// A feature.
+    Feature(F),
+    /// A kind of fault. It gets the weight zero.
+    Fault(K),
+    /// A situation that no draw decides. The text names the function that avoids it.
+    Case(&'static str),
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Part::Scenario(scenario) => scenario.name(),
+            Part::Feature(feature) => feature.name(),
+            Part::Fault(kind) => kind.name(),
+            Part::Case(case) => case,
+        })
+    }
+}
+
+/// The justification of an exclusion or of an excuse.
+#[derive(Clone, Copy, Debug)]
+pub enum Reason {
+    /// The guide promises nothing there.
+    Guide {
+        /// The page, relative to `client/guide/`.
+        page: &'static str,
+        /// The text on that page.
+        quote: &'static str,
+    },
+    /// The two contradict each other, so there is nothing to test.
+    Contradiction(&'static str),
+    /// Cairn makes its promises there too, and the simulator does not test them.
+    Gap(&'static str),
+}
+
+impl Reason {
+    /// Asserts that the guide contains the quote, if this reason is one.
+    #[cfg(test)]
+    pub(in crate::sim) fn assert_quoted(&self) {
+        let Reason::Guide { page, quote } = self else { return };
+        let path = format!("{}/../client/guide/{page}", env!("CARGO_MANIFEST_DIR"));
+        let text = std::fs::read_to_string(path).unwrap();
+        let text = Vec::from_iter(text.split_whitespace()).join(" ");
+        assert!(text.contains(quote), "{page} does not say: {quote}");
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Reason::Guide { page, quote } => write!(f, "{page}: \"{quote}\""),
+            Reason::Contradiction(text) => f.write_str(text),
+            Reason::Gap(text) => write!(f, "GAP OF THE SIMULATOR: {text}"),
+        }
+    }
+}
+
+/// No part of `one` meets a part of `other` in a seed.
+#[derive(Clone, Copy, Debug)]
+pub struct Exclusion {
+    /// One side.
+    pub one: &'static [Part],
+    /// The other side.
+    pub other: &'static [Part],
+    /// Why.
+    pub reason: Reason,
+}
+
+impl Exclusion {
+    /// Returns the exclusion that keeps `a` and `b` apart, if there is one.
+    pub fn between(a: Part, b: Part) -> Option<&'static Exclusion> {
+        let separates = |it: &Exclusion, a: Part, b: Part| it.one.contains(&a) && it.other.contains(&b);
+        EXCLUSIONS.iter().find(|it| separates(it, a, b) || separates(it, b, a))
+    }
+}
+
+impl fmt::Display for Exclusion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = |parts: &[Part]| Vec::from_iter(parts.iter().map(Part::to_string)).join(", ");
+        write!(
+            f,
+            "{}\n  never with: {}\n  {}",
+            names(self.one),
+            names(self.other),
+            self.reason
+        )
+    }
+}
+
+macro_rules! parts {
+    (@ S $name:ident) => { Part::Scenario(S::$name) };
+    (@ F $name:ident) => { Part::Feature(F::$name) };
+    (@ K $name:ident) => { Part::Fault(K::$name) };
+    ($($type:ident::$name:ident),* $(,)?) => { &[$(parts!(@ $type $name)),*] };
+}
+
+const FORCED_TAKE_OVERS: Reason = Reason::Gap("The scripts of split holders take volumes by force, and know no names.");
+
+/// All exclusions. `chaos list --simulator` prints them.
+#[rustfmt::skip]
+pub const EXCLUSIONS: &[Exclusion] = &[
+    Exclusion {
+        one: parts![F::ModelStore],
+        other: parts![S::Corruption, S::Size, S::Saturated, F::Compression, F::DiskGrowth, K::ReadError, K::WriteError],
+        reason: Reason::Contradiction("The model of a store has no disk."),
+    },
+    Exclusion {
+        one: parts![S::Calm],
+        other: parts![F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Twins],
+        reason: Reason::Contradiction("These features inject faults, or restart processes."),
+    },
+    Exclusion {
+        one: parts![S::SingleFault],
+        other: parts![F::Recovery, F::NamedGuests, F::FullDevices, F::Twins, F::MissingReplica, F::Limits],
+        reason: Reason::Contradiction("These features add a second cause for I/O to wait."),
+    },
+    Exclusion {
+        one: parts![S::SingleFault],
+        other: parts![F::ReplicaChanges],
+        reason: Reason::Gap("A group may need all its members during a change. The checker can't tell when."),
+    },
+    Exclusion {
+        one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
+        other: &[Part::Case("volumes with one replica (`copies_min`)")],
+        reason: Reason::Guide {
+            page: "operate/troubleshooting.md",
+            quote: "With one replica, the loss of a device loses the volume.",
+        },
+    },
+    Exclusion {
+        one: parts![S::DeviceLoss, S::RacingLoss],
+        other: &[Part::Case("the loss of a device while a group lacks a replica (`can_lose`)")],
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "| two replicas, permanently | block | writes that were stored only on these two are lost |",
+        },
+    },
+    Exclusion {
+        one: parts![S::DeviceLoss, S::RacingLoss],
+        other: &[Part::Case("the loss of a device during a change of the replicas (`can_lose`)")],
+        reason: Reason::Gap("The simulator does not know which loss a group can bear in the middle of a change."),
+    },
+    Exclusion {
+        one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
+        other: parts![F::Recovery, F::FullDevices, F::Twins, F::MissingReplica, F::LastingPartition],
+        reason: Reason::Gap("These features take nodes away, and do not ask whether the data can bear that."),
+    },
+    Exclusion {
+        one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
+        other: &[Part::Case("the restart of a node for an upgrade (`may_restart`)")],
+        reason: Reason::Gap("The upgrade does not ask whether the data can bear a restart."),
+    },
+    Exclusion {
+        one: parts![S::Corruption],
+        other: parts![K::KillNode, K::KillAll, K::PowerNode, K::PowerAll],
+        reason: Reason::Gap("No node restarts while a device corrupts data."),
+    },
+    Exclusion {
+        one: parts![K::ReadError, K::WriteError],
+        other: &[Part::Case("errors of a second device (`device_errors`)")],
+        reason: Reason::Gap("The checker can't tell whether a block is still readable on some device."),
+    },
+    Exclusion {
+        one: parts![K::ReadError],
+        other: &[Part::Case("a change from or to a single replica (`change_replicas`)")],
+        reason: Reason::Gap("The checker can't tell whether the only replica was readable when it was copied."),
+    },
+    Exclusion {
+        one: parts![F::Recovery],
+        other: parts![F::NamedGuests],
+        reason: Reason::Gap("The last names may not have reached the devices, and the checker can't tell which."),
+    },
+    Exclusion {
+        one: parts![F::Recovery],
+        other: parts![F::FullDevices, F::Twins],
+        reason: Reason::Gap("The script of a recovery waits for guests and nodes before these faults end."),
+    },
+    Exclusion {
+        one: parts![S::SplitHolders, S::Strays],
+        other: parts![F::NamedGuests],
+        reason: FORCED_TAKE_OVERS,
+    },
+    Exclusion {
+        one: parts![K::Split],
+        other: parts![F::Vhost, F::BlockDevices],
+        reason: FORCED_TAKE_OVERS,
+    },
+    Exclusion {
+        one: parts![F::Vhost],
+        other: parts![F::BlockDevices],
+        reason: Reason::Gap("The checker of block devices knows no handover over vhost-user."),
+    },
+    Exclusion {
+        one: parts![F::BlockDevices],
+        other: parts![K::ClockJump],
+        reason: Reason::Gap("A leader whose clock jumps takes guests for dead (D7). The checker can't tell when."),
+    },
+    Exclusion {
+        one: parts![F::LastingPartition],
+        other: parts![F::Recovery, F::BlockDevices, F::Hostile, F::Space, F::Limits],
+        reason: Reason::Gap("The check of a partition needs an idle guest, and blames the partition for each move."),
+    },
+    Exclusion {
+        one: parts![
+            S::MissedRepair, S::HeldWrite, S::LateWitness, S::LostStandIn, S::Overflows, S::Size, S::Saturated,
+            S::Schedules, S::Calendar, S::Sets, S::Initiators,
+        ],
+        other: parts![
+            F::Recovery, F::Compression, F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Snapshots,
+            F::Space, F::Scans, F::Limits, F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade, F::MissingReplica,
+            F::LastingPartition,
+        ],
+        reason: Reason::Gap("These scenarios prescribe their cluster, their workload and their faults."),
+    },
+    Exclusion {
+        one: parts![S::Initiators],
+        other: &[Part::Case("production's store (`use_initiators`)")],
+        reason: Reason::Gap("Remote hosts always run on the model of a store."),
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guide_contains_the_quote_of_each_exclusion() {
+        EXCLUSIONS.iter().for_each(|it| it.reason.assert_quoted());
+    }
+}

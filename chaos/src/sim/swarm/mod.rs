@@ -1,0 +1,426 @@
+//! Decides what a seed tests: one [`Scenario`], and any number of [`Feature`]s beside it (swarm testing).
+//!
+//! The scenario and each feature are drawn from random streams of their own, so a new feature changes only the seeds
+//! that draw it. [`EXCLUSIONS`] lists everything that never meets in one seed.
+
+mod exclusions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use cairn_testkit::rng::Rng;
+use clap::builder::PossibleValue;
+
+pub use self::exclusions::{EXCLUSIONS, Exclusion, Part, Reason};
+
+macro_rules! table {
+    ($(#[$about:meta])* $type:ident { $($(#[$doc:meta])* $variant:ident = ($name:literal, $permille:literal),)* }) => {
+        $(#[$about])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum $type {
+            $($(#[$doc])* $variant,)*
+        }
+
+        impl $type {
+            /// All values, in the order of the table.
+            pub const ALL: &'static [$type] = &[$($type::$variant,)*];
+
+            /// Returns the name on the command line.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $($type::$variant => $name,)*
+                }
+            }
+
+            /// Returns how many of a thousand seeds draw it, before exclusions.
+            fn permille(self) -> u32 {
+                match self {
+                    $($type::$variant => $permille,)*
+                }
+            }
+        }
+
+        impl clap::ValueEnum for $type {
+            fn value_variants<'a>() -> &'a [Self] {
+                Self::ALL
+            }
+
+            fn to_possible_value(&self) -> Option<PossibleValue> {
+                Some(PossibleValue::new(self.name()))
+            }
+        }
+    };
+}
+
+table! {
+    /// The mix of faults, or the script, that a seed runs. Each seed has exactly one.
+    Scenario {
+        /// A random subset of all faults that destroy no data.
+        Mixed = ("mixed", 250),
+        /// No fault is injected. In half of these seeds the network is unreliable.
+        Calm = ("calm", 50),
+        /// Holders are replaced while they are frozen or cut off.
+        Zombies = ("zombies", 90),
+        /// Successive holders reach different members of a group.
+        SplitHolders = ("split-holders", 200),
+        /// The same, and their requests arrive late, on connections that have closed.
+        Strays = ("strays", 60),
+        /// Only one node is ever at fault, so no I/O may wait for long.
+        SingleFault = ("single-fault", 80),
+        /// One device corrupts the data of guests often.
+        Corruption = ("corruption", 70),
+        /// Devices are lost permanently, each after the previous loss has been repaired.
+        DeviceLoss = ("device-loss", 50),
+        /// Devices are lost permanently at any moment, above all while another member is being ejected.
+        RacingLoss = ("racing-loss", 50),
+        /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
+        MissedRepair = ("missed-repair", 5),
+        /// A write of the older holder waits in one device during the take-over.
+        HeldWrite = ("held-write", 5),
+        /// Of the members that an early read asks, only one that lags responds in time.
+        LateWitness = ("late-witness", 5),
+        /// A device that stands in for a missing member is lost, and that member returns.
+        LostStandIn = ("lost-stand-in", 5),
+        /// One node fails while the dirty maps of the other two members have overflowed.
+        Overflows = ("overflows", 5),
+        /// The volume is far larger than the devices' memory, and the cost of each fault is counted.
+        Size = ("size", 15),
+        /// Guests saturate one device, and one of them ignores its limit.
+        Saturated = ("saturated", 8),
+        /// Schedules, the trash and expiry, with wrong clocks.
+        Schedules = ("schedules", 12),
+        /// Start times and retention by the calendar.
+        Calendar = ("calendar", 15),
+        /// Backups of several volumes as one set.
+        Sets = ("sets", 7),
+        /// Remote hosts use a volume over several paths, and are allowed and denied.
+        Initiators = ("initiators", 18),
+    }
+}
+
+table! {
+    /// Something that a seed can do beside its scenario. If two drawn features exclude each other, the earlier one
+    /// stays.
+    Feature {
+        /// All metadata is lost and recovered, up to three times.
+        Recovery = ("recovery", 150),
+        /// Nodes compress data of mixed kinds.
+        Compression = ("compression", 333),
+        /// Nodes run the model of a store. A failure that also shows with it is a bug of the protocol.
+        ModelStore = ("model-store", 200),
+        /// Guests use vhost-user, and are migrated often (D6).
+        Vhost = ("vhost", 150),
+        /// Most guests are block devices (D7, D8).
+        BlockDevices = ("block-devices", 400),
+        /// Guests have names, and reconnect when their clients restart.
+        NamedGuests = ("named-guests", 400),
+        /// An operator drains nodes and adds one.
+        Operations = ("operations", 250),
+        /// Devices are full at times.
+        FullDevices = ("full-devices", 250),
+        /// Volumes grow often, and get new groups.
+        VolumeGrowth = ("volume-growth", 200),
+        /// Users work with snapshots, clones and rollbacks.
+        Snapshots = ("snapshots", 550),
+        /// A hostile holder and a hostile node send messages with valid credentials.
+        Hostile = ("hostile", 100),
+        /// Devices of unequal size are added, weighted and drained, and must end balanced.
+        Space = ("space", 200),
+        /// Guests also read sequentially, and clients read ahead of them.
+        Scans = ("scans", 200),
+        /// Volumes have limits, floors and weights.
+        Limits = ("limits", 50),
+        /// A host is cloned, so that a twin claims a device.
+        Twins = ("twins", 300),
+        /// Disks grow, often just before a power cut.
+        DiskGrowth = ("disk-growth", 300),
+        /// The operator changes the number of replicas of volumes.
+        ReplicaChanges = ("replica-changes", 400),
+        /// The cluster is upgraded to the test-only feature level under load.
+        Upgrade = ("upgrade", 300),
+        /// Volumes are created while only a write quorum of nodes responds.
+        MissingReplica = ("missing-replica", 100),
+        /// The seed ends with a one-way partition of minutes.
+        LastingPartition = ("lasting-partition", 750),
+    }
+}
+
+impl Scenario {
+    /// Returns the overrides for this scenario with exactly `features`, and those that they require.
+    pub fn with(self, features: &[Feature]) -> Overrides {
+        Overrides::only(&[self], features)
+    }
+}
+
+impl Feature {
+    /// Returns this feature, and the one that it requires.
+    fn with_required(self) -> impl Iterator<Item = Feature> {
+        let required = match self {
+            Feature::Vhost | Feature::BlockDevices => Some(Feature::NamedGuests),
+            Feature::Hostile => Some(Feature::Snapshots),
+            _ => None,
+        };
+        std::iter::once(self).chain(required)
+    }
+
+    /// Returns the exclusion, if any, that keeps this feature or its requirement from meeting `other`.
+    fn exclusion(self, other: Part) -> Option<&'static Exclusion> {
+        self.with_required()
+            .find_map(|feature| Exclusion::between(Part::Feature(feature), other))
+    }
+}
+
+/// Forces some draws of a seed. The other draws stay as they are, unless an exclusion forbids their result.
+#[derive(Clone, PartialEq, Eq, Default, Debug, clap::Args)]
+pub struct Overrides {
+    /// Each seed runs one of these scenarios
+    #[arg(long = "scenario", value_name = "NAME", value_enum, value_delimiter = ',')]
+    pub scenarios: Vec<Scenario>,
+    /// Each seed has these features
+    #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
+    pub with: Vec<Feature>,
+    /// No seed has these features
+    #[arg(long, value_name = "FEATURE", value_enum, value_delimiter = ',')]
+    pub without: Vec<Feature>,
+    /// All volumes are created with this many replicas
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
+    pub replicas: Option<u8>,
+}
+
+impl Overrides {
+    /// Forces `features`, and leaves all else to the seed.
+    pub fn forcing(features: &[Feature]) -> Overrides {
+        Overrides {
+            with: features.to_vec(),
+            ..Overrides::default()
+        }
+    }
+
+    /// Allows only `scenarios`, and forces exactly `features` and those that they require.
+    pub fn only(scenarios: &[Scenario], features: &[Feature]) -> Overrides {
+        let mut overrides = Overrides::forcing(features);
+        let forced = overrides.forced();
+        overrides.scenarios = scenarios.to_vec();
+        overrides.without = Feature::ALL.iter().copied().filter(|it| !forced.contains(it)).collect();
+        overrides
+    }
+
+    /// Checks that some seed can satisfy these overrides.
+    ///
+    /// # Errors
+    /// A message that names the contradiction.
+    pub fn validate(&self) -> Result<(), String> {
+        let forced = self.forced();
+        if let Some(feature) = self.without.iter().find(|it| forced.contains(it)) {
+            return Err(format!("{} is both required and forbidden", feature.name()));
+        }
+        let check = |other: Part| {
+            let found = forced.iter().find_map(|it| Some((it.name(), it.exclusion(other)?)));
+            found.map_or(Ok(()), |(name, exclusion)| {
+                Err(format!("{name} and {other} exclude each other. {}", exclusion.reason))
+            })
+        };
+        forced.iter().try_for_each(|it| check(Part::Feature(*it)))?;
+        if self.possible_scenarios().is_empty() {
+            self.scenarios.iter().try_for_each(|it| check(Part::Scenario(*it)))?;
+            return Err("no scenario allows all of these features".to_string());
+        }
+        Ok(())
+    }
+
+    /// Draws the scenario and the features of `seed`.
+    ///
+    /// # Panics
+    /// If no scenario is possible: see [`validate`](Self::validate).
+    pub fn draw(&self, seed: u64) -> Draw {
+        let scenarios = self.possible_scenarios();
+        let weights = Vec::from_iter(scenarios.iter().map(|it| it.permille()));
+        let mut draw = Draw {
+            scenario: scenarios[Rng::stream(seed, "scenario").weighted(&weights)],
+            features: self.forced(),
+        };
+        for &feature in Feature::ALL {
+            let is_drawn = Rng::stream(seed, &format!("with-{}", feature.name())).permille(feature.permille());
+            if is_drawn {
+                self.try_add(&mut draw, feature);
+            }
+        }
+        draw
+    }
+
+    /// Adds `feature` to `draw`, unless it is forbidden or excluded. Returns whether it was added.
+    fn try_add(&self, draw: &mut Draw, feature: Feature) -> bool {
+        let is_allowed = feature.with_required().all(|it| !self.without.contains(&it))
+            && draw.parts().all(|part| feature.exclusion(part).is_none());
+        if is_allowed {
+            draw.features.extend(feature.with_required());
+        }
+        is_allowed
+    }
+
+    fn forced(&self) -> BTreeSet<Feature> {
+        self.with.iter().flat_map(|it| it.with_required()).collect()
+    }
+
+    fn possible_scenarios(&self) -> Vec<Scenario> {
+        let is_possible = |scenario: &Scenario| {
+            let part = Part::Scenario(*scenario);
+            (self.scenarios.is_empty() || self.scenarios.contains(scenario))
+                && self.with.iter().all(|it| it.exclusion(part).is_none())
+        };
+        Scenario::ALL.iter().copied().filter(is_possible).collect()
+    }
+
+    /// Returns all pairs that can meet in a seed with these overrides.
+    fn permitted_pairs(&self) -> BTreeSet<(Part, Part)> {
+        let mut pairs = BTreeSet::new();
+        for scenario in self.possible_scenarios() {
+            for (&one, &other) in Feature::ALL
+                .iter()
+                .flat_map(|a| Feature::ALL.iter().map(move |b| (a, b)))
+            {
+                let features = self.forced();
+                let mut draw = Draw { scenario, features };
+                if one <= other && self.try_add(&mut draw, one) && self.try_add(&mut draw, other) {
+                    pairs.extend(draw.pairs());
+                }
+            }
+        }
+        pairs
+    }
+}
+
+/// Writes the overrides as arguments of `chaos sim`, each with a leading space.
+impl fmt::Display for Overrides {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lists = [
+            ("scenario", Vec::from_iter(self.scenarios.iter().map(|it| it.name()))),
+            ("with", Vec::from_iter(self.with.iter().map(|it| it.name()))),
+            ("without", Vec::from_iter(self.without.iter().map(|it| it.name()))),
+        ];
+        for (flag, names) in lists.iter().filter(|(_, names)| !names.is_empty()) {
+            write!(f, " --{flag} {}", names.join(","))?;
+        }
+        self.replicas
+            .map_or(Ok(()), |replicas| write!(f, " --replicas {replicas}"))
+    }
+}
+
+/// The scenario and the features of one seed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Draw {
+    /// Its scenario.
+    pub scenario: Scenario,
+    /// Its features, of which none excludes another or the scenario.
+    pub features: BTreeSet<Feature>,
+}
+
+impl Draw {
+    /// Whether the seed has `feature`.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Whether the scenario or a feature excludes `other`.
+    pub fn excludes(&self, other: Part) -> bool {
+        self.parts().any(|part| Exclusion::between(part, other).is_some())
+    }
+
+    fn parts(&self) -> impl Iterator<Item = Part> + '_ {
+        let features = self.features.iter().map(|it| Part::Feature(*it));
+        std::iter::once(Part::Scenario(self.scenario)).chain(features)
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (Part, Part)> + '_ {
+        self.parts()
+            .enumerate()
+            .flat_map(move |(index, one)| self.parts().skip(index + 1).map(move |other| (one, other)))
+    }
+}
+
+impl fmt::Display for Draw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let features = Vec::from_iter(self.features.iter().map(|it| it.name()));
+        write!(f, "{} with [{}]", self.scenario.name(), features.join(", "))
+    }
+}
+
+/// Counts which scenarios and features a batch of seeds has run, and which of them have met.
+#[derive(Clone, Debug, Default)]
+pub struct Census {
+    /// Seeds by scenario.
+    pub scenarios: BTreeMap<&'static str, u64>,
+    /// Seeds by feature.
+    pub features: BTreeMap<&'static str, u64>,
+    met: BTreeSet<(Part, Part)>,
+}
+
+impl Census {
+    /// Counts one seed.
+    pub fn add(&mut self, draw: &Draw) {
+        *self.scenarios.entry(draw.scenario.name()).or_default() += 1;
+        for feature in &draw.features {
+            *self.features.entry(feature.name()).or_default() += 1;
+        }
+        self.met.extend(draw.pairs());
+    }
+
+    /// Returns the pairs that `overrides` permit and that no seed has had, each as `one+other`.
+    pub fn unmet_pairs(&self, overrides: &Overrides) -> Vec<String> {
+        let permitted = overrides.permitted_pairs();
+        let unmet = permitted.difference(&self.met);
+        unmet.map(|(one, other)| format!("{one}+{other}")).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn census(seeds: u64) -> Census {
+        let mut census = Census::default();
+        (1..=seeds).for_each(|seed| census.add(&Overrides::default().draw(seed)));
+        census
+    }
+
+    #[test]
+    fn shares_of_scenarios_add_up_to_all_seeds() {
+        assert_eq!(Scenario::ALL.iter().map(|it| it.permille()).sum::<u32>(), 1000);
+    }
+
+    #[test]
+    fn fixed_seeds_of_the_landing_run_every_scenario_and_feature() {
+        let census = census(500);
+        assert_eq!(census.scenarios.len(), Scenario::ALL.len(), "{:?}", census.scenarios);
+        assert_eq!(census.features.len(), Feature::ALL.len(), "{:?}", census.features);
+    }
+
+    #[test]
+    fn seeds_draw_exactly_the_permitted_pairs() {
+        assert!(!census(10).unmet_pairs(&Overrides::default()).is_empty());
+        assert_eq!(census(10_000).met, Overrides::default().permitted_pairs());
+    }
+
+    #[test]
+    fn forcing_a_feature_leaves_unrelated_draws_unchanged() {
+        for seed in 1..200 {
+            let mut free = Overrides::default().draw(seed);
+            let forced = Overrides {
+                scenarios: vec![free.scenario],
+                ..Overrides::forcing(&[Feature::Scans])
+            };
+            if forced.validate().is_ok() {
+                free.features.insert(Feature::Scans);
+                assert_eq!(forced.draw(seed), free);
+            }
+        }
+    }
+
+    #[test]
+    fn contradictory_overrides_are_rejected_with_the_reason() {
+        let error = Overrides::forcing(&[Feature::Compression, Feature::ModelStore]).validate();
+        assert!(error.unwrap_err().contains("exclude each other. The model of a store"));
+        assert!(Scenario::Size.with(&[Feature::Scans]).validate().is_err());
+        assert_eq!(Scenario::Mixed.with(&[Feature::Vhost]).validate(), Ok(()));
+    }
+}

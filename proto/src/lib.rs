@@ -8,6 +8,7 @@ pub mod card;
 pub mod checksum;
 pub mod codec;
 pub mod collections;
+pub mod coverage;
 pub mod descriptor;
 pub mod disk;
 pub mod doubt;

@@ -375,6 +375,7 @@ fn print_totals(totals: &Totals, overrides: &Overrides) {
     print_counts("faults", &totals.faults);
     print_counts("snapshots", &totals.snapshots);
     print_counts("compression", &totals.compression);
+    print_counts("seeds that reached each coverage mark", &totals.marks);
     print_counts("errors that guests got", &totals.errors);
 }
 
@@ -421,6 +422,7 @@ fn as_json(totals: &Totals, overrides: &Overrides) -> serde_json::Value {
         "faults": totals.faults,
         "snapshots": totals.snapshots,
         "compression": totals.compression,
+        "marks": totals.marks,
         "errors": totals.errors,
     })
 }

@@ -43,6 +43,8 @@ pub struct Totals {
     pub snapshots: BTreeMap<&'static str, u64>,
     /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
+    /// Seeds that have reached each coverage mark.
+    pub marks: BTreeMap<&'static str, u64>,
     /// Errors that guests got, by kind.
     pub errors: BTreeMap<String, u64>,
     /// Virtual time.
@@ -79,6 +81,9 @@ impl Totals {
         }
         for (kind, count) in &stats.compression {
             *self.compression.entry(kind).or_default() += count;
+        }
+        for mark in stats.marks.keys() {
+            *self.marks.entry(mark).or_default() += 1;
         }
         for (kind, count) in &stats.errors {
             *self.errors.entry(kind.clone()).or_default() += count;

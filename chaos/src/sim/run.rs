@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use cairn_meta::state::State;
+use cairn_proto::coverage;
 use cairn_proto::ids::{ChunkIndex, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 
@@ -83,6 +84,8 @@ pub struct Stats {
     pub snapshots: BTreeMap<&'static str, u64>,
     /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
+    /// How often each coverage mark of production's code was reached.
+    pub marks: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,
     /// Acknowledged writes of which it was looked at once whether enough devices hold them.
@@ -98,7 +101,7 @@ pub struct Stats {
 impl Stats {
     /// Returns the value of the counter `name`, whichever table has it.
     pub fn count(&self, name: &str) -> u64 {
-        let tables = [&self.faults, &self.snapshots, &self.compression];
+        let tables = [&self.faults, &self.snapshots, &self.compression, &self.marks];
         tables.iter().filter_map(|table| table.get(name)).sum()
     }
 }
@@ -141,6 +144,8 @@ pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     let words = options.to_string();
     let seed = options.seed;
     let draw = options.draw.clone();
+    // Drops the marks of whatever this thread has run before.
+    coverage::take();
     let mut world = World::new(options, Trace::new(keep));
     PANIC.set(Some(String::new()));
     let result = catch_unwind(AssertUnwindSafe(|| world.live()));
@@ -236,6 +241,7 @@ impl World {
             faults,
             snapshots: self.users.counts.clone(),
             compression: self.compression_counts(),
+            marks: coverage::take(),
             virtual_ms: self.now().as_nanos() / 1_000_000,
             probes: self.probes,
             blocks: 0,

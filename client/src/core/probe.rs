@@ -149,6 +149,7 @@ impl ProbeRead {
                     if content.is_none() {
                         // The device verified the block, so it was corrupted in transit. That does not count as damage
                         // (rule 39).
+                        cairn_proto::coverage::hit("probe-corrupted-in-transit");
                         self.requests.insert(device, ReadState::Refused);
                         return;
                     }

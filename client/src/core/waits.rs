@@ -78,6 +78,7 @@ impl StallMonitor {
                     }),
             };
             if let Some(early) = early {
+                cairn_proto::coverage::hit_if(early.running_since.is_some(), "stall-outlasts-attach");
                 *since = early.since;
                 // The data path's entry comes first and wins, so that a waiting second guest does not prolong it.
                 self.early_stalls.entry(*id).or_insert(early);

@@ -209,6 +209,7 @@ impl Reader {
             }
             let is_missing = matches!(walk.chain.end, ChainEnd::Missing(_));
             let needs_origin = is_at_end && is_missing && !walk.needed(walk.range).is_empty();
+            cairn_proto::coverage::hit_if(needs_origin, "clone-waits-for-origin");
             if walk.needs_key || needs_origin {
                 return self.results.push_back((walk.owner, WalkOutcome::NeedsSources));
             }

@@ -762,6 +762,7 @@ fn renew_tasks(state: &State, view: &mut Observations, now: Time) {
         };
         let own = known.generation_floor.max(task.generation_seen.get() + 1);
         if known.generation.get() > own {
+            cairn_proto::coverage::hit("repair-task-renewed");
             (task.generation_seen, task.released_at) = (known.generation, None);
         } else if known.generation.get() == own {
             let over = *task.released_at.get_or_insert(now);

@@ -146,6 +146,7 @@ pub(super) fn reinstatements(
             let to = spares.choose_uncached(&spares.vacancy(id, *from).for_late_replica(), may)?;
             Some((*from, to))
         });
+        cairn_proto::coverage::hit_if(chosen.is_some(), "late-replica-reinstated");
         let cause = "the volume has corrupt blocks, and the target device may have intact copies of them";
         commands.extend(chosen.map(|places| begin(load, id, group, places, cause)));
     }

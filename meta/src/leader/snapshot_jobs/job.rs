@@ -157,6 +157,7 @@ impl Job {
             // Do not start an attempt while a holder is dead. *Why:* 1. Attempts keep the repair workers of the other
             // volumes attached. 2. Their node has no slot for another worker. 3. The dead holder is never displaced.
             let is_dead = turn.observations.displaceable(*id, turn.state, turn.now).is_some();
+            cairn_proto::coverage::hit_if(is_dead, "snapshot-awaits-dead-holder");
             if is_dead || (volume.holder.is_none() && !volume.is_at_rest()) {
                 turn.observations.request_holder(*id, turn.now);
                 self.awaited = Some(*id);

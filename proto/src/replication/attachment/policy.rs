@@ -52,7 +52,8 @@ impl Coordinator {
             self.policy.is_recovered |= is_recovered;
             // A recovery keeps no announcement. The confirmation would then be refused forever, and its retries
             // would keep this holder from fetching the recovered configurations.
-            self.policy.unconfirmed.take_if(|_| is_recovered);
+            let dropped = self.policy.unconfirmed.take_if(|_| is_recovered);
+            crate::coverage::hit_if(dropped.is_some(), "recovery-drops-confirmation");
         }
     }
 

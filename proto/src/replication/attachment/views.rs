@@ -246,6 +246,7 @@ impl Coordinator {
     /// Stops serving I/O until the client has re-attached the volume, because a metadata recovery produced snapshots or
     /// replica groups that don't match this client's state. Re-attaching compares the replicas again (rule 66).
     pub(super) fn leave_to_next_attachment(&mut self) {
+        crate::coverage::hit("recovery-forces-new-attachment");
         for g in self.groups.keys() {
             self.groups[g].await_renewal(&mut self.cx);
         }
@@ -363,6 +364,7 @@ impl Coordinator {
             return;
         }
         if failure == ReadFailure::Lost {
+            crate::coverage::hit("table-may-arrive-late");
             viewing.stray_table = Some(number);
         }
         viewing.forget();

@@ -106,6 +106,7 @@ impl Group {
             0 => Version::ZERO,
             _ => Version::OF_ORIGIN,
         };
+        crate::coverage::hit_if(floor != Version::ZERO, "clone-compared-above-origin");
         let above = stable.min().unwrap_or_default();
         if self.stable == Version::ZERO {
             self.compared_above = above;

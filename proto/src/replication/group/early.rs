@@ -423,6 +423,7 @@ impl Group {
         if lacks_room || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
         }
+        crate::coverage::hit("early-read-writes-back");
         let origin_read = content
             .next_origin_range(cx)
             .map(|range| (self.read_origin(cx, range), range));

@@ -196,6 +196,7 @@ impl Group {
                 all
             };
             let can_go_on = self.joined().and(moved).len() >= cx.settings.quorums.write(quorum_of.len());
+            crate::coverage::hit_if(!can_go_on, "move-keeps-old-member");
             return Some((if can_go_on { moved } else { all }, joining));
         }
         if self.has_surplus(cx) && in_sync.iter().all(|slot| self.is_equal(cx, slot)) {

@@ -76,6 +76,7 @@ impl Group {
         if self.startup.repairs.are_covered_by(members) || cx.has_bug(Planted::LateRepairIgnored) {
             return true;
         }
+        crate::coverage::hit("late-repair-blocks-comparison");
         if !cx.is_meta_fresh() {
             // A new attachment needs meta. Meanwhile the missing member may return.
             cx.meta.needs_refresh = true;

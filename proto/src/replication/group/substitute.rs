@@ -89,6 +89,7 @@ impl Group {
     /// replacement device. They are ignored until the volume is attached again.
     pub(super) fn renew_if_returned(&mut self, cx: &mut Context) {
         if !self.returned(cx).is_empty() {
+            crate::coverage::hit("replaced-member-returns");
             cx.actions.push_back(Action::Renew);
         }
     }

@@ -110,6 +110,7 @@ impl Group {
             self.lost.remove(layer, block);
             // If the entire chunk is marked as lost, a single block can't be removed from the set.
             if was_lost && !self.lost.intersects(layer, block) {
+                crate::coverage::hit("lost-block-readable-again");
                 for other in others.iter() {
                     self.mark_dirty(other, layer, block);
                 }

@@ -69,6 +69,7 @@ impl Group {
             && self.may_drain(cx)
             && self.can_end_drain(cx)
             && !self.may_be_repaired_soon(cx);
+        crate::coverage::hit_if(holds_back, "read-overtakes-paced-copies");
         let mut stalled = holds_back || is_blocked;
         for target in self.writers().iter() {
             let replica = &self.replicas[target];

@@ -17,6 +17,7 @@ use cairn_allocator as _;
 use cairn_chaos::batch::Seeds;
 use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
+use cairn_chaos::sim::excuses::EXCUSES;
 use cairn_chaos::sim::run::{Report, run, run_seed};
 use cairn_chaos::sim::swarm::{EXCLUSIONS, Overrides};
 use cairn_chaos::sim::trace::{Keep, first_difference};
@@ -138,7 +139,7 @@ enum Command {
     Planted(planted::PlantedArgs),
     /// Prints the fault catalogue
     List {
-        /// Prints what the simulator does not test instead, with the reasons
+        /// Prints what the simulator does not test, and what it accepts, instead
         #[arg(long)]
         simulator: bool,
     },
@@ -236,7 +237,10 @@ pub(crate) fn main() -> ExitCode {
         Command::Nightly(args) => live::nightly(&args),
         Command::Planted(args) => planted::run(&args),
         Command::List { simulator: true } => {
+            println!("EXCLUSIONS\n");
             EXCLUSIONS.iter().for_each(|exclusion| println!("{exclusion}\n"));
+            println!("EXCUSES\n");
+            EXCUSES.iter().for_each(|excuse| println!("{excuse}\n"));
             ExitCode::SUCCESS
         }
         Command::List { simulator: false } => {
@@ -341,7 +345,7 @@ fn print_verdict(report: &Report) {
 fn print_totals(totals: &Totals, overrides: &Overrides) {
     let seeds = totals.seeds.max(1);
     println!(
-        "{} seeds, {} failed; {} operations ({} done) in {} sessions, {} blocks checked ({} undecided), {} \
+        "{} seeds, {} failed; {} operations ({} done) in {} sessions, {} blocks checked, {} \
          acknowledged writes looked for at once, {} frames, {} copies through coordinators and {} from node to node, \
          {} events, {} s of virtual time",
         totals.seeds,
@@ -350,7 +354,6 @@ fn print_totals(totals: &Totals, overrides: &Overrides) {
         totals.done,
         totals.sessions,
         totals.blocks,
-        totals.undecided,
         totals.probes,
         totals.frames,
         totals.copies,
@@ -376,6 +379,7 @@ fn print_totals(totals: &Totals, overrides: &Overrides) {
     print_counts("snapshots", &totals.snapshots);
     print_counts("compression", &totals.compression);
     print_counts("seeds that reached each coverage mark", &totals.marks);
+    print_counts("seeds that used each excuse", &totals.excuses);
     print_counts("errors that guests got", &totals.errors);
 }
 
@@ -407,7 +411,6 @@ fn as_json(totals: &Totals, overrides: &Overrides) -> serde_json::Value {
         "operations_done": totals.done,
         "sessions": totals.sessions,
         "blocks_checked": totals.blocks,
-        "blocks_undecided": totals.undecided,
         "probes": totals.probes,
         "frames": totals.frames,
         "copies": totals.copies,
@@ -423,6 +426,7 @@ fn as_json(totals: &Totals, overrides: &Overrides) -> serde_json::Value {
         "snapshots": totals.snapshots,
         "compression": totals.compression,
         "marks": totals.marks,
+        "excuses": totals.excuses,
         "errors": totals.errors,
     })
 }

@@ -9,6 +9,7 @@ use cairn_testkit::rng::Rng;
 
 use super::actors::client::{ClientActor, ClientRequest};
 use super::actors::{Actor, Input};
+use super::excuses::NO_SPACE;
 use super::guest::{Guest, Plan};
 use super::nemesis::FaultKind;
 use super::process::Process;
@@ -279,6 +280,7 @@ impl World {
         if matches!(error, VolumeError::Fenced | VolumeError::Lost(_)) {
             self.check_has_lost(index)?;
         }
+        let has_filled = self.faulting.counts.contains_key(FaultKind::Full.name());
         match error {
             VolumeError::Invalid(_) if self.users.is_beyond_restored_end(self.history.op(number)) => Ok(()),
             _ if self.options.recoveries > 0
@@ -310,8 +312,11 @@ impl World {
                 self.close_fenced(index);
                 Ok(())
             }
-            VolumeError::NoSpace if self.faulting.counts.contains_key(FaultKind::Full.name()) => Ok(()),
-            VolumeError::Damaged if self.may_be_damaged(number) => Ok(()),
+            VolumeError::NoSpace if self.excused.by(NO_SPACE, has_filled) => Ok(()),
+            VolumeError::Damaged if self.may_be_damaged(number) => {
+                self.excused.damaged.push((id, self.history.op(number).blocks()));
+                Ok(())
+            }
             VolumeError::Shutdown if session.phase != SessionPhase::Open => Ok(()),
             other => Err(self.broken("no error without a cause", format!("session {index}: {other}"))),
         }

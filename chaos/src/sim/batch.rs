@@ -35,8 +35,6 @@ pub struct Totals {
     pub probes: u64,
     /// Blocks checked.
     pub blocks: u64,
-    /// Blocks whose history could not be decided.
-    pub undecided: u64,
     /// Faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// What was done with snapshots, by kind.
@@ -45,6 +43,8 @@ pub struct Totals {
     pub compression: BTreeMap<&'static str, u64>,
     /// Seeds that have reached each coverage mark.
     pub marks: BTreeMap<&'static str, u64>,
+    /// Seeds that have used each excuse.
+    pub excuses: BTreeMap<&'static str, u64>,
     /// Errors that guests got, by kind.
     pub errors: BTreeMap<String, u64>,
     /// Virtual time.
@@ -69,7 +69,6 @@ impl Totals {
         self.sessions += stats.sessions;
         self.probes += stats.probes;
         self.blocks += stats.blocks;
-        self.undecided += stats.undecided;
         self.virtual_ms += stats.virtual_ms;
         self.cpu_us += stats.cpu_us;
         self.dearest = self.dearest.max((stats.cpu_us, report.seed));
@@ -84,6 +83,9 @@ impl Totals {
         }
         for mark in stats.marks.keys() {
             *self.marks.entry(mark).or_default() += 1;
+        }
+        for excuse in stats.excuses.keys() {
+            *self.excuses.entry(excuse).or_default() += 1;
         }
         for (kind, count) in &stats.errors {
             *self.errors.entry(kind.clone()).or_default() += count;

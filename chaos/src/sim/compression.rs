@@ -267,7 +267,7 @@ impl World {
         counts
     }
 
-    fn host_of(&self, process: Process) -> Option<&DeviceHost> {
+    pub(super) fn host_of(&self, process: Process) -> Option<&DeviceHost> {
         device_host(self.slots.get(&process)?.actor.as_ref()?)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp, DiskToken};
+use cairn_proto::ids::CommitSeq;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_storage_node::store::{Superblock, superblock};
@@ -62,6 +63,8 @@ pub struct Disk {
     pub had_read_errors: bool,
     /// Contents of guests that it was made to lose.
     pub harmed: Vec<Content>,
+    /// The last commit that its store has made durable, as far as the store knows.
+    pub durable_commit: CommitSeq,
     /// Whether an operation of the process that uses it now has failed.
     hurt: bool,
     /// The same for the process before.
@@ -93,6 +96,7 @@ impl Disk {
             lied: false,
             had_read_errors: false,
             harmed: Vec::new(),
+            durable_commit: CommitSeq(0),
             hurt: false,
             was_hurt: false,
         }

@@ -10,6 +10,7 @@ use cairn_proto::ids::{Generation, GroupId, VolumeId};
 use cairn_proto::replication::MemberRole;
 
 use super::actors::Actor;
+use super::excuses::DAMAGE_REMAINS;
 use super::inspect::{Held, Inspected, difference};
 use super::options::Ending;
 use super::process::Process;
@@ -293,20 +294,31 @@ impl World {
         Ok(None)
     }
 
-    /// What nodes know to be damaged is repaired, but for what was lost.
-    fn known_damage(&self) -> Option<String> {
-        if self.errors.contains_key("Damaged") {
-            return None;
-        }
-        self.slots
-            .iter()
-            .find_map(|(process, slot)| match slot.actor.as_ref()? {
-                Actor::Node(actor) => {
-                    let damaged = actor.status()?.damaged_volumes;
-                    (!damaged.is_empty()).then(|| format!("{process} knows of damage in volumes {damaged:?}"))
-                }
-                _ => None,
-            })
+    /// Describes damage that a node knows of, and that must still be repaired.
+    pub(super) fn known_damage(&self) -> Option<String> {
+        (0..self.options.nodes).map(Process::Node).find_map(|process| {
+            let store = self.host_of(process)?.store();
+            let excused_reads = |volume: VolumeId| {
+                let reads = self.excused.damaged.iter();
+                reads.filter(move |(reader, _)| self.history.line_of(*reader).contains(&volume))
+            };
+            let may_remain = |volume: VolumeId, block: u64| {
+                let was_read = excused_reads(volume).any(|(_, blocks)| blocks.contains(&block));
+                let is_lost =
+                    || excused_reads(volume).count() > 0 && self.may_inherit_damage(volume, &(block..block + 1));
+                self.excused.by(DAMAGE_REMAINS, was_read || is_lost())
+            };
+            let mut lost = store.volumes_with_lost_blocks();
+            if let Some(volume) = lost.find(|it| !self.excused.by(DAMAGE_REMAINS, excused_reads(*it).count() > 0)) {
+                return Some(format!("{process} has lost blocks of volume {volume}"));
+            }
+            let (group, layer, range) = store.damage().find(|(group, _, range)| {
+                !(0..range.count()).all(|index| may_remain(group.volume, range.volume_block(index)))
+            })?;
+            Some(format!(
+                "{process} knows of damage in group {group}, {layer:?}, blocks {range}"
+            ))
+        })
     }
 
     /// What the newest holders say of groups without all their replicas.

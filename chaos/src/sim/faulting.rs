@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::time::Time;
 use cairn_testkit::rng::{Rng, mix};
 
 use super::actors::{Actor, Input, operator};
@@ -82,6 +83,8 @@ pub(super) enum Strike {
 /// The fault generator of one simulation.
 pub(super) struct Faulting {
     pub(super) active: bool,
+    /// When all faults have ended.
+    pub(super) healed_at: Option<Time>,
     pub(super) rng: Rng,
     weights: [u32; FaultKind::COUNT],
     interval: Duration,
@@ -96,6 +99,7 @@ impl Faulting {
     pub(super) fn new(options: &Options) -> Faulting {
         Faulting {
             active: false,
+            healed_at: None,
             rng: Rng::stream(options.seed, "faults"),
             weights: options.faults.weights,
             interval: options.faults.interval,
@@ -127,6 +131,7 @@ impl World {
         self.busy = false;
         self.end_followers();
         let now = self.now();
+        self.faulting.healed_at = Some(now);
         self.trace.event(now, &[50], format_args!("everything heals"));
         self.net.heal(now);
         self.collect_network();

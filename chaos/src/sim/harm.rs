@@ -8,6 +8,7 @@ use cairn_proto::ids::{ChunkIndex, GroupId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, SECTOR_BYTES};
 
 use super::disk::Lie;
+use super::excuses::{ONLY_REPLICA_DAMAGED, OPEN_WRITE_DAMAGED};
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::{End, Op, OpKind, OpNumber};
@@ -85,14 +86,13 @@ impl World {
         content.writers.iter().copied().chain(zeroing.map(|op| op.number))
     }
 
-    /// Whether the simulator damaged what `op` wrote to `block` on this node. False for a device that has lied about a
-    /// write: `replicas_lost` allows for that device already.
+    /// Whether the simulator damaged what `op` wrote to `block` on this node.
     pub(super) fn has_rotted(&self, node: u8, op: &Op, block: u64) -> bool {
         let disk = &self.disks[usize::from(node)];
         let is_of_op = |content: &Content| {
             content.volume == op.volume && content.block == block && content.writers.contains(&op.number)
         };
-        !disk.has_lied() && disk.harmed.iter().any(is_of_op)
+        disk.harmed.iter().any(is_of_op)
     }
 
     /// Whether an operation may be told that a block is damaged. That is allowed only if the newest content may be
@@ -107,9 +107,10 @@ impl World {
             let mut writers = self.writers_of(content);
             writers.any(|writer| self.history.is_open_and_newest(writer, content.block, number))
         });
-        (self.options.rot && is_open)
-            || self.has_unreadable_open_write(number)
-            || self.has_one_bad_copy(op.volume, &blocks)
+        let is_open = (self.options.rot && is_open) || self.has_unreadable_open_write(number);
+        self.excused
+            .by(ONLY_REPLICA_DAMAGED, self.has_one_bad_copy(op.volume, &blocks))
+            || self.excused.by(OPEN_WRITE_DAMAGED, is_open)
             || (self.history.was_restored(op.volume) && self.may_inherit_damage(op.volume, &blocks))
     }
 
@@ -136,7 +137,11 @@ impl World {
     /// The same for blocks that come from a snapshot. A later write to the head mends no damage there.
     pub(super) fn may_inherit_damage(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
-        self.has_harmed_only_copy(volume, blocks) || line.iter().any(|id| self.has_one_bad_copy(*id, blocks))
+        let has_one_bad_copy = line.iter().any(|id| self.has_one_bad_copy(*id, blocks));
+        self.excused.by(ONLY_REPLICA_DAMAGED, has_one_bad_copy)
+            || self
+                .excused
+                .by(OPEN_WRITE_DAMAGED, self.has_harmed_only_copy(volume, blocks))
     }
 
     /// Whether the device that lies has damaged a write to these blocks of which it may have had the only replica: the

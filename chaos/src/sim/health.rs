@@ -8,6 +8,7 @@ use cairn_api::admin::ClusterStatus;
 use cairn_meta::state::model::{State, Volume};
 
 use super::actors::Actor;
+use super::actors::node::NodeActor;
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
@@ -146,6 +147,13 @@ impl World {
         Some(format!("{}: {}", problem.code, problem.message))
     }
 
+    fn running_nodes(&self) -> impl Iterator<Item = &NodeActor> {
+        self.slots.values().filter_map(|slot| match slot.actor.as_ref()? {
+            Actor::Node(node) => Some(&**node),
+            _ => None,
+        })
+    }
+
     /// Whether this seed has done something that only an operator could undo, and that `code` rightly reports
     /// about `subject`.
     fn has_lasting_cause(&self, state: &State, code: ProblemCode, subject: &str) -> bool {
@@ -164,8 +172,10 @@ impl World {
                 let mut live = state.volumes().values().filter(|it| it.trash.is_none());
                 self.options.recoveries > 0 && live.any(|it| it.name == subject && it.losses.any())
             }
-            // The simulated disks are tiny.
-            NearlyFull | PoolFull | NoRebuildRoom => true,
+            NearlyFull => self.running_nodes().any(|node| node.used_percent() >= 80),
+            PoolFull => self.running_nodes().any(|node| node.used_percent() >= 90),
+            // A rebuild fills a device to 90 %, and may have to put all replicas of another one there.
+            NoRebuildRoom => self.options.sizes.is_some() || self.running_nodes().any(|node| node.used_percent() >= 45),
             VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare | CopyStalled => {
                 self.degraded_groups(state) > 0
             }
@@ -174,7 +184,10 @@ impl World {
             NodeDown => self.wrong_down_nodes().is_none(),
             GuestErrors => self.guest_health.has_errors,
             GuestWaits => self.guest_health.oldest_request().is_some(),
-            VolumesDamaged => self.errors.contains_key("Damaged"),
+            VolumesDamaged => {
+                let has_damage = |node: &NodeActor| node.status().is_some_and(|it| !it.damaged_volumes.is_empty());
+                self.running_nodes().any(has_damage) && self.known_damage().is_none()
+            }
             _ => false,
         }
     }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
 use cairn_proto::disk::{DiskOp, DiskToken};
-use cairn_proto::ids::{Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::level::Level;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use cairn_proto::time::Time;
@@ -91,6 +91,14 @@ impl Inspected {
         match reply {
             StoreReply::Failed(error) => Err(format!("{error:?}")),
             reply => Ok(reply),
+        }
+    }
+
+    /// The last commit that production's store has found when it was opened.
+    pub fn recovered_commit(&self) -> Option<CommitSeq> {
+        match self {
+            Inspected::Device(opened) => Some(opened.store.recovered_seq()),
+            Inspected::Model(_) => None,
         }
     }
 

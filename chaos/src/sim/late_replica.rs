@@ -2,12 +2,18 @@
 //! block fail while the device is away (rule 38), and its return must repair the block (rule 74).
 
 use std::ops::Range;
+use std::time::Duration;
 
 use cairn_meta::state::events::EventDetails;
 use cairn_proto::ids::VolumeId;
 
+use super::excuses::INTACT_REPLICA_REPLACED;
+use super::process::Process;
 use super::world::World;
 use crate::checker::history::OpNumber;
+
+/// Virtual time in which a replaced device that has returned must be a member again, and supply its blocks.
+const REINSTATE_BOUND: Duration = Duration::from_secs(30);
 
 impl World {
     /// Whether operation `number` needs a block whose newest content is corrupted on one of two replicas, while a
@@ -34,11 +40,12 @@ impl World {
     /// Counts a failed read of a block that a replaced device still has. Unlike an error of the kind `Damaged`, it does
     /// not allow any damage to remain at the end of the seed.
     pub(super) fn count_error_until_return(&mut self) {
+        self.excused.by(INTACT_REPLICA_REPLACED, true);
         *self.errors.entry("DamagedUntilReturn".to_string()).or_default() += 1;
     }
 
     /// Whether `volume` has two replicas, and meta has moved one of `block` off a device that was down and is not the
-    /// corrupting one.
+    /// corrupting one, and that has not been back for long.
     fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
         let position = self.index_of(volume);
         if self.volumes[position].created.volume.replicas != 2 {
@@ -52,9 +59,18 @@ impl World {
                 (event.volume, *index) == (Some(group.volume), group.index)
                     && from.uuid != corrupting
                     && event.cause().starts_with("the device was down")
+                    && !(0..self.options.nodes)
+                        .any(|node| self.setup.device(node).uuid == from.uuid && self.has_long_been_back(node))
             }
             _ => false,
         })
+    }
+
+    /// Whether `node` has run, and no fault has kept it from the others, for `REINSTATE_BOUND`.
+    fn has_long_been_back(&self, node: u8) -> bool {
+        let slot = self.slots.get(&Process::Node(node)).filter(|slot| slot.actor.is_some());
+        slot.zip(self.faulting.healed_at)
+            .is_some_and(|(slot, healed_at)| slot.started_at.max(healed_at) + REINSTATE_BOUND <= self.now())
     }
 }
 

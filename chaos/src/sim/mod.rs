@@ -18,6 +18,7 @@ mod devices;
 pub mod disk;
 mod disk_growth;
 mod ending;
+pub mod excuses;
 mod faulting;
 pub mod guest;
 mod guest_health;

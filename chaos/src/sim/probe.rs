@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
+use cairn_proto::ids::{ChunkIndex, Generation, GroupId, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 use cairn_proto::units::BlockRange;
 use cairn_storage_node::testing::{MemoryDevice, Prng};
 
+use super::excuses::{COPY_HARMED, MEMBER_DESTROYED};
 use super::inspect::Inspected;
 use super::world::World;
 use crate::checker::history::{Op, OpKind, OpNumber, Violation};
@@ -41,13 +42,15 @@ impl World {
         // A recovery that accepts a loss can leave a group with one member, which serves reads alone (rule 6).
         let groups = self.meta_states().flat_map(|(_, state)| state.groups_of(id));
         let members = groups.map(|(_, group)| group.in_sync.len().max(1));
-        let quorum = members.fold(quorum - self.replicas_lost(id), usize::min);
-        let mut sealed = 0;
+        let quorum = members.fold(quorum, usize::min);
+        let (mut sealed, mut harmed) = (0, 0);
         for node in 0..self.options.nodes {
             let opened = self.probed_device(node)?;
-            sealed += usize::from(opened.is_some_and(|opened| opened.seal_of(id) >= generation));
+            let is_sealed = opened.is_some_and(|opened| opened.seal_of(id) >= generation);
+            sealed += usize::from(is_sealed);
+            harmed += usize::from(!is_sealed && self.has_broken_log(node));
         }
-        if sealed >= quorum {
+        if self.is_quorum(id, sealed, harmed, quorum) {
             return Ok(());
         }
         let words = format!(
@@ -55,6 +58,25 @@ impl World {
              now, not {quorum}"
         );
         Err(self.broken("a generation that is served is durable", words))
+    }
+
+    /// Whether `intact` devices are enough for `quorum`, if `harmed` others have lost their copy to a fault.
+    fn is_quorum(&self, volume: VolumeId, intact: usize, harmed: usize, quorum: usize) -> bool {
+        let destroyed = self.replicas_lost(volume);
+        intact >= quorum
+            || self.excused.by(COPY_HARMED, intact + harmed >= quorum)
+            || self.excused.by(MEMBER_DESTROYED, intact + harmed + destroyed >= quorum)
+    }
+
+    /// Whether a fault has hit the log of `node`, so that the copy that was probed last could not be opened, or lacks
+    /// durable commits.
+    fn has_broken_log(&self, node: u8) -> bool {
+        let disk = &self.disks[usize::from(node)];
+        let recovered = self
+            .probed_devices
+            .get(&node)
+            .and_then(|it| it.opened.recovered_commit());
+        disk.has_lied() && recovered.is_none_or(|commit| commit < disk.durable_commit)
     }
 
     /// What a node's device would be after a power cut now; `None` for one that has lied so that it may be refused.
@@ -125,27 +147,28 @@ impl World {
             None if alone => 1,
             _ => quorum,
         };
-        let quorum = quorum.saturating_sub(self.replicas_lost(group.volume));
         let in_sync = known.unwrap_or_else(|| (0..self.options.nodes).collect());
-        let mut has = 0;
+        let (mut has, mut harmed) = (0, 0);
         let mut seen: BTreeMap<u8, String> = BTreeMap::new();
         for node in 0..self.options.nodes {
-            let Some(opened) = self.probed_device(node)? else {
-                continue;
-            };
-            let Ok((state, content)) = opened.block(group, range) else {
-                continue;
-            };
+            let found = self
+                .probed_device(node)?
+                .and_then(|opened| opened.block(group, range).ok());
             let op = self.history.op(number);
-            let words = self.covers(op, block, &content);
-            // The device stored the write, and the simulator damaged it before the last member responded. In the last
-            // commit such damage looks like a torn write, so the device then shows the former content.
-            let has_rotted = self.has_rotted(node, op, block);
-            has += usize::from((words.is_ok() || has_rotted) && in_sync.contains(&node));
-            let words = words.err().unwrap_or_else(|| "has it".to_string());
-            seen.insert(node, format!("{state:?} {words}"));
+            let covers = found.map(|(state, content)| (state, self.covers(op, block, &content)));
+            if in_sync.contains(&node) {
+                match covers {
+                    Some((_, Ok(()))) => has += 1,
+                    // The device stored the write, and the simulator damaged it before the last member responded.
+                    _ => harmed += usize::from(self.has_rotted(node, op, block) || self.has_broken_log(node)),
+                }
+            }
+            if let Some((state, result)) = covers {
+                let words = result.err().unwrap_or_else(|| "has it".to_string());
+                seen.insert(node, format!("{state:?} {words}"));
+            }
         }
-        if has >= quorum {
+        if self.is_quorum(group.volume, has, harmed, quorum) {
             return Ok(());
         }
         let words = format!(

@@ -13,6 +13,7 @@ use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 
 use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
+use super::excuses::{GROUP_UNAVAILABLE, NO_SPACE, SLOW_WITH_ONE_FAULT};
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
@@ -32,6 +33,8 @@ const DISPLACED_BOUND: Duration = Duration::from_secs(20);
 /// Virtual time that an operation may take while only one node is at fault: a take-over waits for read grants and for
 /// the members that it will eject, and asks meta.
 const WAIT_BOUND: Duration = Duration::from_secs(5);
+/// An operation that takes longer while only one node is at fault needs an excuse.
+const NOTICEABLE_WAIT: Duration = Duration::from_secs(1);
 /// Events of one world at the most: more are a loop.
 const EVENTS_MAX: u64 = 20_000_000;
 /// Bytes under way in one direction of one connection at the most, with room for what a peer's limits allow.
@@ -86,14 +89,14 @@ pub struct Stats {
     pub compression: BTreeMap<&'static str, u64>,
     /// How often each coverage mark of production's code was reached.
     pub marks: BTreeMap<&'static str, u64>,
+    /// How often each excuse was used.
+    pub excuses: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,
     /// Acknowledged writes of which it was looked at once whether enough devices hold them.
     pub probes: u64,
     /// Blocks whose history was checked.
     pub blocks: u64,
-    /// Blocks whose history could not be decided.
-    pub undecided: u64,
     /// CPU time, in microseconds.
     pub cpu_us: u64,
 }
@@ -101,7 +104,13 @@ pub struct Stats {
 impl Stats {
     /// Returns the value of the counter `name`, whichever table has it.
     pub fn count(&self, name: &str) -> u64 {
-        let tables = [&self.faults, &self.snapshots, &self.compression, &self.marks];
+        let tables = [
+            &self.faults,
+            &self.snapshots,
+            &self.compression,
+            &self.marks,
+            &self.excuses,
+        ];
         tables.iter().filter_map(|table| table.get(name)).sum()
     }
 }
@@ -155,7 +164,6 @@ pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     let broken = match result {
         Ok(checked) => {
             stats.blocks = checked.blocks as u64;
-            stats.undecided = checked.undecided as u64;
             None
         }
         Err(broken) => Some(broken),
@@ -223,7 +231,12 @@ impl World {
             let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
             known.map_or(0, |known| known.created.volume.layout.group_of(chunk).0)
         };
-        self.history.check(&group_of)
+        let checked = self.history.check(&group_of)?;
+        if checked.undecided > 0 {
+            let message = format!("the search gave up for {} blocks", checked.undecided);
+            return Err(self.broken("the checker decides each history", message));
+        }
+        Ok(checked)
     }
 
     fn stats(&self) -> Stats {
@@ -242,10 +255,10 @@ impl World {
             snapshots: self.users.counts.clone(),
             compression: self.compression_counts(),
             marks: coverage::take(),
+            excuses: self.excused.counts(),
             virtual_ms: self.now().as_nanos() / 1_000_000,
             probes: self.probes,
             blocks: 0,
-            undecided: 0,
             cpu_us: 0,
         }
     }
@@ -361,9 +374,12 @@ impl World {
                 session.phase != SessionPhase::Over
                     && match under_way.peek() {
                         None => !is_settled,
-                        Some(_) => !under_way.all(|op| world.can_not_end(&beyond, session.volume, op)),
+                        Some(_) => {
+                            let can_not_end = under_way.all(|op| world.can_not_end(&beyond, session.volume, op));
+                            !world.excused.by(GROUP_UNAVAILABLE, can_not_end)
+                        }
                     }
-                    && !world.waits_for_room(session)
+                    && !world.excused.by(NO_SPACE, world.waits_for_room(session))
                     && !(excuses_clones && world.has_orphaned_origin(session.volume))
             })
         };
@@ -524,7 +540,9 @@ impl World {
         }
         let waited = |op: &Op| {
             let span = op.ended.as_ref()?.1.saturating_since(op.called.1);
-            (span > self.wait_bound(op.volume)?).then_some((span, op.number))
+            let bound = self.wait_bound(op.volume)?;
+            let is_excused = span <= NOTICEABLE_WAIT || self.excused.by(SLOW_WITH_ONE_FAULT, span <= bound);
+            (!is_excused).then_some((span, op.number))
         };
         let Some((span, number)) = self.history.ops().iter().filter_map(waited).max() else {
             return Ok(());

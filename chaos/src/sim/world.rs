@@ -84,6 +84,8 @@ pub(super) struct Slot {
     inbox: VecDeque<Input>,
     timer_at: Option<Time>,
     pub(super) run: u32,
+    /// When this run of the process began.
+    pub(super) started_at: Time,
     timers_at_once: (Time, u32),
 }
 
@@ -189,6 +191,7 @@ pub struct World {
     pub(super) busy: bool,
     pub(super) ops_done: u64,
     pub(super) errors: BTreeMap<String, u64>,
+    pub(super) excused: super::excuses::Excused,
     /// Processes that end by themselves.
     exits: Vec<Process>,
     set_up: bool,
@@ -236,6 +239,7 @@ impl World {
             busy: false,
             ops_done: 0,
             errors: BTreeMap::new(),
+            excused: Default::default(),
             exits: Vec::new(),
             set_up: false,
             trace,
@@ -679,6 +683,9 @@ impl World {
             .event(now, &numbers, format_args!("{process} disk done {token:?}"));
         let failed = done.result.is_err();
         self.deliver(process, Input::Disk(done))?;
+        if let Some(host) = self.host_of(process) {
+            self.disks[usize::from(node)].durable_commit = host.store().commit_seq();
+        }
         if failed && !may_fail {
             self.check_failure_is_told(node)
         } else {
@@ -739,6 +746,7 @@ impl World {
             inbox: VecDeque::new(),
             timer_at: None,
             run,
+            started_at: now,
             timers_at_once: (now, 0),
         };
         self.slots.insert(process, slot);

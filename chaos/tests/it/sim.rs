@@ -27,13 +27,10 @@ fn seed_gives_the_same_trace_twice() {
 }
 
 #[test]
-fn first_seeds_pass_with_decided_histories() {
-    let mut done = 0;
-    for seed in 1..13 {
-        let report = Overrides::default().assert_passes(seed);
-        assert_eq!(report.stats.undecided, 0, "seed {seed}");
-        done += report.stats.done;
-    }
+fn first_seeds_pass() {
+    let done: u64 = (1..13)
+        .map(|seed| Overrides::default().assert_passes(seed).stats.done)
+        .sum();
     assert!(done > 1000, "only {done} operations were done");
 }
 

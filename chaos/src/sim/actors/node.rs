@@ -702,6 +702,12 @@ impl NodeActor {
         ctx.send_calls(calls);
     }
 
+    /// Returns how full it reports its device to be.
+    pub(in crate::sim) fn used_percent(&self) -> u64 {
+        let space = self.status().map(|status| self.space(&status));
+        space.map_or(0, |(capacity, used)| used * 100 / capacity)
+    }
+
     /// The bytes of its device, and how many are taken. Of a full one the store takes all for its reserve.
     fn space(&self, status: &HostStatus) -> (u64, u64) {
         if let Some((sizes, usage)) = self.setup.sizes.zip(self.usage()) {

@@ -192,6 +192,7 @@ impl World {
             }
             (Err(VolumeError::Damaged), _) if self.may_inherit_damage(taken.volume, &blocks) => {
                 *self.errors.entry("Damaged".to_string()).or_default() += 1;
+                self.excused.damaged.push((taken.volume, blocks));
             }
             (Err(VolumeError::Damaged), _) if self.snapshot_awaits_late_replica(taken.volume, &blocks) => {
                 self.count_error_until_return();

@@ -1,0 +1,153 @@
+//! The table of outcomes that a checker accepts although they look like a violation. Each excuse is limited to some
+//! blocks and some time, and is counted.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+
+use cairn_proto::ids::VolumeId;
+
+use super::swarm::Reason;
+
+/// An outcome that is accepted under narrow conditions.
+#[derive(Clone, Copy, Debug)]
+pub struct Excuse {
+    /// The name of its counter.
+    pub name: &'static str,
+    /// What is accepted, and for which blocks.
+    pub what: &'static str,
+    /// For how long.
+    pub when: &'static str,
+    /// Why.
+    pub reason: Reason,
+}
+
+impl fmt::Display for Excuse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}\n  accepts: {}\n  {}\n  {}",
+            self.name, self.what, self.when, self.reason
+        )
+    }
+}
+
+macro_rules! excuses {
+    ($($constant:ident = $excuse:expr;)*) => {
+        $(pub(super) const $constant: Excuse = $excuse;)*
+
+        /// All excuses. `chaos list --simulator` prints them.
+        pub const EXCUSES: &[Excuse] = &[$($constant),*];
+    };
+}
+
+const BLOCK_LOST: Reason = Reason::Guide {
+    page: "concepts/guarantees.md",
+    quote: "| one block on all replicas | get an I/O error for it, until they overwrite it | that block is lost |",
+};
+
+excuses! {
+    ONLY_REPLICA_DAMAGED = Excuse {
+        name: "only-replica-damaged",
+        what: "an I/O error for a block whose only replica is corrupted, or is on a device that fails",
+        when: "until the block is overwritten, or the device works again. In a snapshot it lasts",
+        reason: Reason::Guide {
+            page: "operate/changes.md",
+            quote: "A single replica has no copy from which a corrupt block could be repaired.",
+        },
+    };
+    OPEN_WRITE_DAMAGED = Excuse {
+        name: "open-write-damaged",
+        what: "an I/O error for a block whose newest write was not acknowledged, and is unreadable on one device",
+        when: "until a later attachment has completed an operation on the block. In a snapshot it lasts",
+        reason: Reason::Guide {
+            page: "reference/known-issues.md",
+            quote: "A write had reached only one device, and was corrupted there before the volume was attached again.",
+        },
+    };
+    INTACT_REPLICA_REPLACED = Excuse {
+        name: "intact-replica-replaced",
+        what: "an I/O error for a block that is corrupted on one of two replicas, after a rebuild replaced the other",
+        when: "until the replaced device has been back for 30 s",
+        reason: Reason::Guide {
+            page: "reference/known-issues.md",
+            quote: "A guest gets an I/O error for a block while a node is down.",
+        },
+    };
+    DAMAGE_REMAINS = Excuse {
+        name: "damage-remains",
+        what: "known damage of a block that only the faulty device had, in a volume in which such a read has failed",
+        when: "to the end of the seed",
+        reason: BLOCK_LOST,
+    };
+    COPY_HARMED = Excuse {
+        name: "copy-harmed",
+        what: "a write or a seal that the faulty device lacks, because a fault has hit that block, or the device's log",
+        when: "at the acknowledgement. All other devices of the quorum must have it",
+        reason: Reason::Contradiction("The fault has taken it from that device."),
+    };
+    MEMBER_DESTROYED = Excuse {
+        name: "member-destroyed",
+        what: "a write or a seal that is on one device too few",
+        when: "while a destroyed device is still an in-sync member of a group of the volume",
+        reason: Reason::Contradiction("The fault has taken it from that device."),
+    };
+    NO_SPACE = Excuse {
+        name: "no-space",
+        what: "ENOSPC, or a write that waits, for a guest of a cluster with a full device",
+        when: "a wait lasts while its quorum needs that device. The error is checked in `actors/client/space.rs`",
+        reason: Reason::Guide {
+            page: "operate/troubleshooting.md",
+            quote: "When too few replicas accept a write, it waits, or fails with `ENOSPC` over NBD",
+        },
+    };
+    GROUP_UNAVAILABLE = Excuse {
+        name: "group-unavailable",
+        what: "I/O that waits, in a group that has lost its quorum and has no device that could stand in",
+        when: "to the end of the seed. The remaining members must have all acknowledged writes",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "| two replicas, permanently | block |",
+        },
+    };
+    SLOW_WITH_ONE_FAULT = Excuse {
+        name: "slow-with-one-fault",
+        what: "an operation that takes more than a second although only one node is at fault",
+        when: "for 5 s, and until the ejection if the volume can then continue with a single replica",
+        reason: Reason::Gap("The guide promises no wait at all. The checker can't tell which an attach causes."),
+    };
+}
+
+/// The excuses that one seed has used.
+#[derive(Default)]
+pub(super) struct Excused {
+    /// Checkers only look at the world, so they count through a shared reference.
+    counts: RefCell<BTreeMap<&'static str, u64>>,
+    /// The blocks of the operations that have failed with `Damaged`, and were excused.
+    pub(super) damaged: Vec<(VolumeId, Range<u64>)>,
+}
+
+impl Excused {
+    /// Counts `excuse` if it `applies`, and returns `applies`.
+    pub(super) fn by(&self, excuse: Excuse, applies: bool) -> bool {
+        if applies {
+            *self.counts.borrow_mut().entry(excuse.name).or_default() += 1;
+        }
+        applies
+    }
+
+    pub(super) fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.counts.borrow().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guide_contains_the_quote_of_each_excuse() {
+        EXCUSES.iter().for_each(|it| it.reason.assert_quoted());
+    }
+}

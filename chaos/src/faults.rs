@@ -267,6 +267,10 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
         NOTHING,
     )
     .live(),
+    fault("disk", "misdirected-read", "a read returns the content of another place", Injected::Yes, NOTHING),
+    fault("disk", "bad-sector", "reads of a block fail until it is written again", Injected::Yes, NOTHING),
+    fault("disk", "reverted", "a device returns to an earlier state", Injected::Yes, WAITS),
+    fault("disk", "outage", "many hosts lose power while a node lags, and another returns late", Injected::Yes, WAITS),
     fault("disk", "container-rot", "a container of compressed blocks is damaged on one device", Injected::Yes, NOTHING),
     fault("process", "codec-fault", "the output of a compression has a flipped bit", Injected::Yes, NOTHING),
     fault(

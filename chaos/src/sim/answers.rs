@@ -40,6 +40,7 @@ impl World {
             handle,
             volume,
             phase: SessionPhase::Opening,
+            opened_at: self.schedule.now(),
             guest: Guest::new(number, rng),
             generation: None,
             done: 0,

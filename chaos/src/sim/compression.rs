@@ -15,6 +15,7 @@ use super::actors::Actor;
 use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;
+use super::swarm::{Feature, Scenario};
 use super::world::World;
 use crate::checker::history::Violation;
 use crate::checker::pattern::{CHECK_WORDS, SECTORS_PER_BLOCK, content_of};
@@ -120,7 +121,9 @@ impl World {
     /// May change the policy and damage a container, and schedules the next turn.
     pub(super) fn compression_turn(&mut self) -> Result<(), Violation> {
         self.change_policy();
-        if self.options.rot && self.compression.rng.permille(500) {
+        let corrupts =
+            self.options.draw.scenario == Scenario::Corruption || self.options.draw.has(Feature::CorruptData);
+        if corrupts && !self.is_bad_disk_spared() && self.compression.rng.permille(500) {
             self.damage_container();
         }
         // Heartbeats bring the policy too, but many runs of a node are over before the second one.

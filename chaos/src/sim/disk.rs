@@ -1,11 +1,12 @@
 //! A node's simulated disk: in-memory storage with latency and injectable faults.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::ids::CommitSeq;
-use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::time::Time;
 use cairn_storage_node::store::{Superblock, superblock};
 use cairn_storage_node::testing::store::containers;
@@ -14,6 +15,9 @@ use cairn_testkit::rng::Rng;
 
 use super::options::DiskOptions;
 use crate::checker::pattern::{Content, content_of};
+
+/// Places of recent writes that a disk remembers, as targets for faults.
+const WRITTEN_MAX: usize = 4096;
 
 /// Failure rates of a simulated disk, per thousand operations.
 #[derive(Clone, Copy, Default, Debug)]
@@ -29,8 +33,10 @@ pub struct DiskErrors {
 pub enum Lie {
     /// It writes nothing.
     Lost,
-    /// It writes elsewhere: so many blocks further on.
+    /// It writes so many blocks further on, unless the store has blocks of its own there.
     Misdirected(u64),
+    /// It writes to this place.
+    Onto(DeviceBlock),
 }
 
 /// A simulated disk, with its timing and current faults. It survives restarts of the process that uses it.
@@ -55,10 +61,22 @@ pub struct Disk {
     /// Those of them that have taken their time.
     overdue: Vec<DiskToken>,
     errors: DiskErrors,
-    /// How it lies about the next write with a guest's content.
-    lie: Option<Lie>,
-    /// Whether it ever has lied about one.
+    /// The places of recent writes, the oldest first.
+    pub written: VecDeque<DeviceBlock>,
+    /// How it lies about the next write of a guest's content, or if true, about the next write without any.
+    lie: Option<(Lie, bool)>,
+    /// The place whose content the next read of a guest's block returns, or if true, the next read of another block.
+    misdirected_read: Option<(DeviceBlock, bool)>,
+    /// Blocks that can't be read until they are written again.
+    bad_blocks: BTreeSet<DeviceBlock>,
+    /// Whether a fault may have hit the store's own blocks.
     lied: bool,
+    /// Whether it has dropped a write that it had completed, or a part of one.
+    pub has_lost_write: bool,
+    /// Whether its store has refused it, or has given up.
+    pub is_unusable: bool,
+    /// When it last returned to an earlier state.
+    pub reverted_at: Option<Time>,
     /// Whether its reads were ever made to fail.
     pub had_read_errors: bool,
     /// Contents of guests that it was made to lose.
@@ -92,8 +110,14 @@ impl Disk {
             kept_back: Vec::new(),
             overdue: Vec::new(),
             errors: DiskErrors::default(),
+            written: VecDeque::new(),
             lie: None,
+            misdirected_read: None,
+            bad_blocks: BTreeSet::new(),
             lied: false,
+            has_lost_write: false,
+            is_unusable: false,
+            reverted_at: None,
             had_read_errors: false,
             harmed: Vec::new(),
             durable_commit: CommitSeq(0),
@@ -122,6 +146,15 @@ impl Disk {
             let written = blocks.filter(|(_, block)| containers::is_container(block));
             self.container_places
                 .extend(written.map(|(place, _)| DeviceBlock(place)));
+            let blocks = (at.0..).zip(buffers.iter().flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES)));
+            for (place, block) in blocks {
+                self.bad_blocks.remove(&DeviceBlock(place));
+                // Zeroes that are written ahead would displace all else.
+                if block[..SECTOR_BYTES] != [0; SECTOR_BYTES] {
+                    self.written.push_back(DeviceBlock(place));
+                }
+            }
+            self.written.drain(..self.written.len().saturating_sub(WRITTEN_MAX));
         }
         self.device.submit(op);
         let mean = mean * if self.slow > 0 { 40 } else { 1 };
@@ -145,22 +178,108 @@ impl Disk {
         if let Some(fault) = self.lie_about(token) {
             return Some(self.device.complete_with(token, fault, &mut self.prng));
         }
+        if self.misdirected_read.is_some() || !self.bad_blocks.is_empty() {
+            return Some(self.complete_badly(token));
+        }
         Some(self.device.complete(token))
     }
 
-    /// It lies about the next write with a guest's content.
-    pub fn lie(&mut self, lie: Lie) {
-        self.lie = Some(lie);
+    /// Completes an operation. A read may fail, or return the content of another place.
+    fn complete_badly(&mut self, token: DiskToken) -> DiskCompletion {
+        let Some(&DiskOp::Read { at, blocks, .. }) = self.device.in_flight().find(|op| op.token() == token) else {
+            return self.device.complete(token);
+        };
+        let places = (at.0..at.0 + u64::from(blocks)).map(DeviceBlock);
+        let is_of_store = content_of(self.device.peek(at)).is_none();
+        let done = if places.clone().any(|place| self.bad_blocks.contains(&place)) {
+            self.device.complete_with(token, Fault::default(), &mut self.prng)
+        } else if let Some((from, _)) = self.misdirected_read.take_if(|(_, of_store)| *of_store == is_of_store) {
+            let end = self.device.geometry().blocks;
+            let others = (0..blocks).map(|index| DeviceBlock((from.0 + u64::from(index)) % end));
+            let content = BlockBuf::from_blocks(others.map(|place| self.device.peek(place))).freeze();
+            DiskCompletion {
+                result: Ok(content),
+                ..self.device.complete(token)
+            }
+        } else {
+            return self.device.complete(token);
+        };
+        places.for_each(|place| self.note_harm(place));
+        done
     }
 
-    /// Whether it has ever lied about a write: a part of its log may be missing, so that it is refused when it is
-    /// opened, or has forgotten the last of it.
+    /// Records that a fault hits the block `at`.
+    fn note_harm(&mut self, at: DeviceBlock) {
+        match content_of(self.device.peek(at)) {
+            Some(content) => self.harmed.push(content),
+            None => self.lied = true,
+        }
+    }
+
+    /// Flips a bit of the block `at`.
+    pub fn flip_bit(&mut self, at: DeviceBlock, bit: usize) {
+        self.note_harm(at);
+        self.device.flip_bit(at, bit);
+    }
+
+    /// Returns the sector at the byte `start` of the block `at` to its content before the last write.
+    pub fn revert_sector(&mut self, at: DeviceBlock, start: usize) {
+        let Some((_, before)) = self.device.last_write(at) else {
+            return;
+        };
+        let mut mixed = *self.device.peek(at);
+        self.has_lost_write |= content_of(&mixed).is_none();
+        mixed[start..start + SECTOR_BYTES].copy_from_slice(&before[start..start + SECTOR_BYTES]);
+        self.note_harm(at);
+        self.device.poke(at, &mixed);
+    }
+
+    /// Makes reads of the block `at` fail until it is written again.
+    pub fn spoil_sector(&mut self, at: DeviceBlock) {
+        self.note_harm(at);
+        self.had_read_errors = true;
+        self.bad_blocks.insert(at);
+    }
+
+    /// Makes the next read of a guest's block, or of one of the store's, return the content at `from`.
+    pub fn misdirect_read(&mut self, from: DeviceBlock, of_store: bool) {
+        self.misdirected_read = Some((from, of_store));
+    }
+
+    /// Makes it lie about the next write with a guest's content, or about the next one without any.
+    pub fn lie(&mut self, lie: Lie, of_store: bool) {
+        self.lie = Some((lie, of_store));
+    }
+
+    /// Withdraws the faults that wait for the next write or read.
+    pub fn disarm(&mut self) {
+        (self.lie, self.misdirected_read) = (None, None);
+    }
+
+    /// Replaces its content with the earlier `image`. No process may use the disk.
+    pub fn revert(&mut self, now: Time, image: MemoryDevice) {
+        self.device = image;
+        self.reverted_at = Some(now);
+        self.durable_commit = CommitSeq(0);
+        let end = self.device.geometry().blocks;
+        self.written.retain(|at| at.0 < end);
+    }
+
+    /// Forgets the faults of the device that a new one replaces.
+    pub fn forget_faults(&mut self) {
+        (self.lied, self.has_lost_write, self.is_unusable) = (false, false, false);
+        self.durable_commit = CommitSeq(0);
+        self.bad_blocks.clear();
+    }
+
+    /// Whether it has lied about a write, or a fault has hit the store's own blocks. Its store may then refuse it, or
+    /// miss the end of its log.
     pub fn has_lied(&self) -> bool {
         self.lied
     }
 
     fn lie_about(&mut self, token: DiskToken) -> Option<Fault> {
-        let lie = self.lie?;
+        let (lie, of_store) = self.lie?;
         let op = self.device.in_flight().find(|op| op.token() == token)?;
         let DiskOp::Write { at, buffers, .. } = op else {
             return None;
@@ -175,15 +294,18 @@ impl Disk {
             let decoded = containers::decode(block, blocks.get(i + 1).copied());
             written.extend(decoded.iter().filter_map(|(_, block)| content_of(block)));
         }
-        if written.is_empty() {
+        if written.is_empty() != of_store {
             return None;
         }
         let at = at.0;
         let count = blocks.len() as u64;
         let (fault, lost) = match lie {
             Lie::Lost => (Fault::LostWrite, Vec::new()),
+            Lie::Onto(to) => {
+                let room = self.device.geometry().blocks - count + 1;
+                (Fault::MisdirectedBy((to.0 + room - at % room) % room), Vec::new())
+            }
             Lie::Misdirected(by) => {
-                // Onto blocks of guests and empty ones only: the store's own are another story, told by its tests.
                 let to = (at + by) % (self.device.geometry().blocks - count + 1);
                 let there = (to..to + count).map(|at| self.device.peek(DeviceBlock(at)));
                 let lost: Option<Vec<Option<Content>>> = there
@@ -196,7 +318,7 @@ impl Disk {
             }
         };
         self.lie = None;
-        self.lied = true;
+        (self.lied, self.has_lost_write) = (true, true);
         self.harmed.extend(written.into_iter().chain(lost));
         Some(fault)
     }
@@ -301,7 +423,7 @@ impl Disk {
     /// Nothing is wrong with it any more.
     pub fn heal(&mut self) -> Vec<DiskToken> {
         (self.slow, self.stuck) = (0, 0);
-        self.lie = None;
+        self.disarm();
         self.errors = DiskErrors::default();
         let mut late = std::mem::take(&mut self.held);
         late.extend(self.let_go());

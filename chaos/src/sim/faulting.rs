@@ -78,6 +78,10 @@ pub(super) enum Strike {
     Upgrade,
     /// The operator changes the number of replicas of a volume.
     ChangeReplicas,
+    /// The operator looks at the faulty disk.
+    TendBadDisk,
+    /// An outage goes on.
+    Outage(super::outage::Step),
 }
 
 /// The fault generator of one simulation.
@@ -156,10 +160,7 @@ impl World {
     }
 
     pub(super) fn strike(&mut self, strike: Strike) -> Result<(), Violation> {
-        if let Strike::Restart(process) = strike {
-            return self.start(process);
-        }
-        if !self.faulting.active {
+        if !self.faulting.active && !matches!(strike, Strike::Restart(_) | Strike::TendBadDisk) {
             return Ok(());
         }
         match strike {
@@ -173,7 +174,9 @@ impl World {
                 self.keep_volumes_in_use()?;
                 self.later(KEEP_INTERVAL, Strike::Keep);
             }
-            Strike::Restart(_) => unreachable!("handled above"),
+            Strike::Restart(process) => self.start(process)?,
+            Strike::TendBadDisk => self.tend_bad_disk(),
+            Strike::Outage(step) => self.continue_outage(step),
             Strike::Power(process) => {
                 self.kill(process, true);
                 let span = self.span();
@@ -315,10 +318,27 @@ impl World {
             FaultKind::ReadError => self.device_errors(true),
             FaultKind::WriteError => self.device_errors(false),
             FaultKind::Full => self.fill_devices(),
-            FaultKind::BitRot => self.rot(),
-            FaultKind::LostWrite => self.lie(true),
-            FaultKind::Misdirected => self.lie(false),
-            FaultKind::StaleSector => self.make_stale(),
+            FaultKind::BitRot
+            | FaultKind::LostWrite
+            | FaultKind::Misdirected
+            | FaultKind::StaleSector
+            | FaultKind::MisdirectedRead
+            | FaultKind::BadSector => {
+                let blocks = if kind == FaultKind::BitRot { 8 } else { 1 };
+                for _ in 0..self.faulting.rng.within(1, blocks) {
+                    let recent = *self.faulting.rng.pick(&[4, 64, usize::MAX, usize::MAX]);
+                    self.corrupt_disk(
+                        kind,
+                        if self.options.has_bad_disk() {
+                            recent
+                        } else {
+                            usize::MAX
+                        },
+                    );
+                }
+            }
+            FaultKind::Reverted => self.revert_disk(),
+            FaultKind::Outage => self.begin_outage(),
             FaultKind::Wiped
             | FaultKind::Swapped
             | FaultKind::Replaced

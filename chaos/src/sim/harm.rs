@@ -1,77 +1,18 @@
-//! Silent data corruption: acknowledged data is missing or differs from what was written. Only one device per run is
-//! affected. No client may ever read wrong data, and the damaged blocks must be repaired from the other replicas.
+//! Decides whether a guest may get an error for a damaged block. Only one device in a seed corrupts data, so the block
+//! must be repaired from the other replicas unless that device had the only copy.
 
 use std::ops::Range;
 
-use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::{ChunkIndex, GroupId, VolumeId};
-use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, SECTOR_BYTES};
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
-use super::disk::Lie;
 use super::excuses::{ONLY_REPLICA_DAMAGED, OPEN_WRITE_DAMAGED};
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::{End, Op, OpKind, OpNumber};
-use crate::checker::pattern::{Content, SECTORS_PER_BLOCK, content_of};
-
-/// How many places are tried for one of a guest's blocks.
-const TRIES: u32 = 400;
+use crate::checker::pattern::{Content, SECTORS_PER_BLOCK};
 
 impl World {
-    /// Bits of a few blocks of guests flip, on the victim's device only: nobody may read what they say now.
-    pub(super) fn rot(&mut self) {
-        let node = usize::from(self.victim());
-        let wanted = self.faulting.rng.within(1, 8);
-        for _ in 0..wanted {
-            let Some((at, content)) = self.block_of_guest(node) else {
-                return;
-            };
-            let bit = self.faulting.rng.index(BLOCK_BYTES * 8);
-            self.note(format_args!("node-{node}: bit {bit} of {at} flips"));
-            self.disks[node].device.flip_bit(at, bit);
-            self.disks[node].harmed.push(content);
-        }
-    }
-
-    /// The victim's device lies about a write.
-    pub(super) fn lie(&mut self, is_lost: bool) {
-        let node = usize::from(self.victim());
-        let blocks = self.disks[node].device.geometry().blocks;
-        let lie = match is_lost {
-            true => Lie::Lost,
-            false => Lie::Misdirected(self.faulting.rng.within(1, blocks - 1)),
-        };
-        self.note(format_args!("node-{node} lies: {lie:?}"));
-        self.disks[node].lie(lie);
-    }
-
-    /// A sector of a guest's block is again what it was before it was written last.
-    pub(super) fn make_stale(&mut self) {
-        let node = usize::from(self.victim());
-        let Some((at, content)) = self.block_of_guest(node) else {
-            return;
-        };
-        let sector = self.faulting.rng.index(SECTORS_PER_BLOCK) * SECTOR_BYTES;
-        let device = &mut self.disks[node].device;
-        let Some((_, before)) = device.last_write(at) else {
-            return;
-        };
-        let mut mixed = *device.peek(at);
-        mixed[sector..sector + SECTOR_BYTES].copy_from_slice(&before[sector..sector + SECTOR_BYTES]);
-        device.poke(at, &mixed);
-        self.disks[node].harmed.push(content);
-        self.note(format_args!("node-{node}: a sector of {at} is as it was before"));
-    }
-
-    /// A random block of a device that a guest wrote.
-    fn block_of_guest(&mut self, node: usize) -> Option<(DeviceBlock, Content)> {
-        let blocks = self.options.disk.bytes / BLOCK_BYTES as u64;
-        let drawn = (0..TRIES).map(|_| DeviceBlock(self.faulting.rng.below(blocks)));
-        let device = &self.disks[node].device;
-        let mut found = drawn.filter_map(|at| Some((at, content_of(device.peek(at))?)));
-        found.find(|(_, content)| self.volumes.iter().any(|volume| volume.created.id == content.volume))
-    }
-
     /// The operations that may have written this content: those that it names, and each unacknowledged one that has
     /// zeroed a part of the block which is zeroes here.
     fn writers_of<'a>(&'a self, content: &'a Content) -> impl Iterator<Item = OpNumber> + 'a {
@@ -86,13 +27,13 @@ impl World {
         content.writers.iter().copied().chain(zeroing.map(|op| op.number))
     }
 
-    /// Whether the simulator damaged what `op` wrote to `block` on this node.
+    /// Whether the simulator damaged or undid what `op` wrote to `block` on this node.
     pub(super) fn has_rotted(&self, node: u8, op: &Op, block: u64) -> bool {
         let disk = &self.disks[usize::from(node)];
         let is_of_op = |content: &Content| {
             content.volume == op.volume && content.block == block && content.writers.contains(&op.number)
         };
-        disk.harmed.iter().any(is_of_op)
+        disk.harmed.iter().any(is_of_op) || disk.reverted_at.is_some_and(|at| at >= op.called.1)
     }
 
     /// Whether an operation may be told that a block is damaged. That is allowed only if the newest content may be
@@ -193,14 +134,16 @@ impl World {
             return false;
         }
         // What was harmed may have been copied elsewhere since, as damaged as it was, until it is written anew.
-        if self.is_newest_corrupted(of, blocks) {
+        // The disk of `bad_disk` fails only while each write has two copies, so its damage must have been repaired.
+        let may_be_corrupt = self.options.rot && !self.options.has_bad_disk();
+        if may_be_corrupt && self.is_newest_corrupted(of, blocks) {
             return true;
         }
         let is_bad = |node: u8| {
             let disk = &self.disks[usize::from(node)];
             // A holder does not notice a power cut at once.
             let died_hurt = disk.was_hurt && self.slots[&Process::Node(node)].actor.is_none();
-            died_hurt || disk.is_hurt() || disk.has_errors() || (self.options.rot && node == self.victim())
+            died_hurt || disk.is_hurt() || disk.has_errors() || (may_be_corrupt && node == self.victim())
         };
         chunks_of(blocks).any(|chunk| {
             let index = volume.created.volume.layout.group_of(chunk);

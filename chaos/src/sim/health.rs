@@ -180,7 +180,10 @@ impl World {
                 self.degraded_groups(state) > 0
             }
             DeviceDown | DeviceFailed | NodeWithoutDevice => has_lost_devices,
-            DeviceLostWrites => self.disks.iter().any(|disk| disk.has_lied()),
+            DeviceLostWrites => self
+                .disks
+                .iter()
+                .any(|disk| disk.has_lied() || disk.reverted_at.is_some()),
             NodeDown => self.wrong_down_nodes().is_none(),
             GuestErrors => self.guest_health.has_errors,
             GuestWaits => self.guest_health.oldest_request().is_some(),

@@ -6,6 +6,7 @@
 mod accepted_loss;
 pub mod actors;
 mod answers;
+mod bad_disk;
 pub mod balance;
 pub mod batch;
 mod beyond;
@@ -36,6 +37,7 @@ pub mod nemesis;
 pub mod network;
 mod operations;
 pub mod options;
+mod outage;
 mod overflow;
 mod partitions;
 mod probe;

@@ -47,7 +47,12 @@ impl FaultKind {
 
     /// Whether it comes only in seeds that are made for it, beside whatever else these choose.
     pub fn is_apart(self) -> bool {
-        self.is_operation() || self == FaultKind::Full
+        use FaultKind as F;
+        self.is_operation()
+            || matches!(
+                self,
+                F::Full | F::MisdirectedRead | F::BadSector | F::Reverted | F::Outage
+            )
     }
 
     /// Whether what lies on a device is lost, or away for long.
@@ -141,6 +146,14 @@ kinds! {
     Drain = ("drain", 2),
     /// A node with an empty device is added.
     AddNode = ("add-node", 2),
+    /// A read of a device returns the content of another place.
+    MisdirectedRead = ("misdirected-read", 3),
+    /// Reads of a block fail until it is written again.
+    BadSector = ("bad-sector", 3),
+    /// A device returns to an earlier state.
+    Reverted = ("reverted", 3),
+    /// Many hosts lose their power while a node lags, and another node returns late.
+    Outage = ("outage", 6),
 }
 
 #[cfg(test)]

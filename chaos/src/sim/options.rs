@@ -171,9 +171,7 @@ pub struct Options {
     pub rebuild_after: Duration,
     /// What becomes of the volumes when all is over.
     pub ending: Ending,
-    /// The device of one node lies: bits flip, writes are lost or land elsewhere. No device starts anew in these seeds:
-    /// a log whose end is rotten is taken for one that was cut off, so the device would forget what it has
-    /// acknowledged.
+    /// The device of one node is faulty: in the scenario `corruption`, or by a feature of `bad_disk`.
     pub rot: bool,
     /// How often all metadata is lost and recovered.
     pub recoveries: u8,
@@ -331,6 +329,9 @@ impl Options {
             Feature::Recovery => self.lose_metadata(),
             Feature::Compression => self.use_compression(),
             Feature::ModelStore => self.model_store = true,
+            Feature::CorruptData | Feature::CorruptStore => self.use_corruption(),
+            Feature::RevertedDisk => self.use_bad_disk(&[FaultKind::Reverted]),
+            Feature::Outages => self.use_outages(),
             Feature::Vhost => self.use_vhost(),
             Feature::BlockDevices => self.use_devices(),
             Feature::NamedGuests => self.names = true,
@@ -346,8 +347,8 @@ impl Options {
             Feature::DiskGrowth => self.disks_grow = true,
             Feature::ReplicaChanges => self.change_replicas(),
             Feature::Upgrade => self.upgrade = true,
-            // See `silent_at_creation`.
-            Feature::MissingReplica => {}
+            // These act when the cluster is set up.
+            Feature::MissingReplica | Feature::Scrub => {}
             Feature::LastingPartition => self.use_lasting_partition(),
         }
     }
@@ -545,7 +546,7 @@ impl Options {
     }
 
     /// Lets some kinds of fault come beside those that the seed has chosen.
-    fn add_faults(&mut self, which: impl Fn(FaultKind) -> bool) {
+    pub(super) fn add_faults(&mut self, which: impl Fn(FaultKind) -> bool) {
         let others: u32 = self.faults.weights.iter().sum();
         for kind in FaultKind::ALL.into_iter().filter(|kind| which(*kind)) {
             self.faults.weights[kind as usize] = (others * kind.weight() / 20).max(1);

@@ -31,6 +31,7 @@ impl World {
             return Ok(());
         }
         session.seal_probed = Some(generation);
+        let opened_at = session.opened_at;
         let created = &self.volumes[session.volume].created;
         let id = created.id;
         let volume = &created.volume;
@@ -48,7 +49,10 @@ impl World {
             let opened = self.probed_device(node)?;
             let is_sealed = opened.is_some_and(|opened| opened.seal_of(id) >= generation);
             sealed += usize::from(is_sealed);
-            harmed += usize::from(!is_sealed && self.has_broken_log(node));
+            let was_reverted = self.disks[usize::from(node)]
+                .reverted_at
+                .is_some_and(|at| at >= opened_at);
+            harmed += usize::from(!is_sealed && (was_reverted || self.has_broken_log(node)));
         }
         if self.is_quorum(id, sealed, harmed, quorum) {
             return Ok(());

@@ -65,7 +65,8 @@ impl Options {
     /// a device that fails to read.
     fn requested_replicas_min(&self) -> u8 {
         let has_read_errors = self.faults.weights[FaultKind::ReadError as usize] > 0;
-        self.copies_min().max(1 + u8::from(has_read_errors))
+        let least = if self.has_bad_disk() { 1 } else { self.copies_min() };
+        least.max(1 + u8::from(has_read_errors))
     }
 }
 
@@ -96,6 +97,9 @@ impl World {
         let created = &self.volumes[volume].created.volume;
         let may_have_only_copy = created.replicas == 1 || created.allow_single_replica;
         if may_have_only_copy && self.options.faults.weights[FaultKind::ReadError as usize] > 0 {
+            return Ok(());
+        }
+        if target.write_quorum == 1 && self.options.has_bad_disk() && !self.spare_bad_disk() {
             return Ok(());
         }
         *self.faulting.counts.entry("set-replicas").or_default() += 1;

@@ -332,6 +332,7 @@ impl World {
         self.busy = true;
         self.begin_faults();
         self.begin_snapshots();
+        self.begin_bad_disk();
         self.begin_twin();
         self.begin_disk_growth();
         self.begin_compression()?;

@@ -48,6 +48,7 @@ use super::model_store::{Kept, ModelStore};
 use super::options::Options;
 use super::process::Process;
 use super::qos::{GREEDY, QosLoad};
+use super::swarm::Feature;
 
 /// Process configuration, and all state other than disks that survives process restarts.
 pub(super) struct Setup {
@@ -459,6 +460,9 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
     }
 }
 
+/// Time from one pass of the scrub to the next.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(15);
+
 /// Lets production's store move blocks: homing, and the other kinds of compaction. Seeds that count or time the
 /// operations of a disk are exempt.
 fn background_config(options: &Options) -> BackgroundConfig {
@@ -470,6 +474,11 @@ fn background_config(options: &Options) -> BackgroundConfig {
             BackgroundConfig::default().compaction_rate
         },
         compression_rate: options.compression.map_or(0, |compression| compression.rate),
+        scrub_rate: match options.draw.has(Feature::Scrub) {
+            true => BackgroundConfig::default().scrub_rate,
+            false => 0,
+        },
+        scrub_interval: SCRUB_INTERVAL,
         ..BackgroundConfig::OFF
     }
 }

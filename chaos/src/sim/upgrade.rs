@@ -17,6 +17,7 @@ use super::actors::{Actor, Ctx, Input, Output};
 use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;
+use super::swarm::Scenario;
 use super::world::World;
 use crate::checker::history::Violation;
 
@@ -106,7 +107,7 @@ impl Levels {
 fn may_restart(options: &Options, process: Process) -> bool {
     match process {
         Process::OldMeta(_) => false,
-        Process::Node(_) if options.loss || options.rot => false,
+        Process::Node(_) if options.loss || options.draw.scenario == Scenario::Corruption => false,
         _ => !options.single_fault,
     }
 }

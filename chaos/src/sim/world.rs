@@ -111,6 +111,7 @@ pub(super) struct Session {
     pub(super) handle: VolumeHandle,
     pub(super) volume: usize,
     pub(super) phase: SessionPhase,
+    pub(super) opened_at: Time,
     pub(super) guest: Guest,
     pub(super) generation: Option<Generation>,
     /// Operations that were done.
@@ -170,6 +171,8 @@ pub struct World {
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
+    pub(super) bad_disk: super::bad_disk::BadDisk,
+    pub(super) outages: super::outage::Outages,
     pub(super) changes: super::redundancy::Changes,
     pub(super) compression: super::compression::Compression,
     pub(super) guest_health: super::guest_health::GuestHealth,
@@ -220,6 +223,8 @@ impl World {
             names: super::names::Names::new(seed),
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),
+            bad_disk: super::bad_disk::BadDisk::new(seed),
+            outages: super::outage::Outages::new(seed),
             changes: super::redundancy::Changes::new(&options),
             compression: super::compression::Compression::new(seed),
             guest_health: Default::default(),
@@ -514,7 +519,10 @@ impl World {
                 let Process::Node(node) = process else {
                     unreachable!("only nodes have devices");
                 };
-                if !self.disks[usize::from(node)].is_hurt() {
+                if self.may_be_unusable(node) {
+                    self.note(format_args!("{words}"));
+                    self.disks[usize::from(node)].is_unusable = true;
+                } else if !self.disks[usize::from(node)].is_hurt() {
                     return Err(self.broken("components agree with each other", words));
                 }
                 self.exits.push(process);
@@ -731,6 +739,9 @@ impl World {
             &[20, process.number(), run.into()],
             format_args!("{process} starts, run {run}"),
         );
+        if let Process::Node(node) = process {
+            self.screen_bad_disk(node);
+        }
         let clock = match self.slots.get(&process) {
             Some(slot) => slot.clock,
             None => self.setup.clock(process, &self.options),

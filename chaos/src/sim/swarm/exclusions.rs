@@ -106,6 +106,7 @@ macro_rules! parts {
     ($($type:ident::$name:ident),* $(,)?) => { &[$(parts!(@ $type $name)),*] };
 }
 
+const BAD_DISK: &[Part] = parts![F::CorruptData, F::CorruptStore, F::RevertedDisk];
 const FORCED_TAKE_OVERS: Reason = Reason::Gap("The scripts of split holders take volumes by force, and know no names.");
 
 /// All exclusions. `chaos list --simulator` prints them.
@@ -113,17 +114,23 @@ const FORCED_TAKE_OVERS: Reason = Reason::Gap("The scripts of split holders take
 pub const EXCLUSIONS: &[Exclusion] = &[
     Exclusion {
         one: parts![F::ModelStore],
-        other: parts![S::Corruption, S::Size, S::Saturated, F::Compression, F::DiskGrowth, K::ReadError, K::WriteError],
+        other: parts![
+            S::Corruption, S::Size, S::Saturated, F::Compression, F::DiskGrowth, F::CorruptData, F::CorruptStore,
+            F::RevertedDisk, F::Scrub, K::ReadError, K::WriteError,
+        ],
         reason: Reason::Contradiction("The model of a store has no disk."),
     },
     Exclusion {
         one: parts![S::Calm],
-        other: parts![F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Twins],
+        other: parts![
+            F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Twins, F::CorruptData, F::CorruptStore,
+            F::RevertedDisk, F::Outages,
+        ],
         reason: Reason::Contradiction("These features inject faults, or restart processes."),
     },
     Exclusion {
         one: parts![S::SingleFault],
-        other: parts![F::Recovery, F::NamedGuests, F::FullDevices, F::Twins, F::MissingReplica, F::Limits],
+        other: parts![F::Recovery, F::NamedGuests, F::FullDevices, F::Twins, F::MissingReplica, F::Limits, F::Outages],
         reason: Reason::Contradiction("These features add a second cause for I/O to wait."),
     },
     Exclusion {
@@ -154,7 +161,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     },
     Exclusion {
         one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
-        other: parts![F::Recovery, F::FullDevices, F::Twins, F::MissingReplica, F::LastingPartition],
+        other: parts![F::Recovery, F::FullDevices, F::Twins, F::MissingReplica, F::LastingPartition, F::Outages],
         reason: Reason::Gap("These features take nodes away, and do not ask whether the data can bear that."),
     },
     Exclusion {
@@ -165,7 +172,40 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     Exclusion {
         one: parts![S::Corruption],
         other: parts![K::KillNode, K::KillAll, K::PowerNode, K::PowerAll],
-        reason: Reason::Gap("No node restarts while a device corrupts data."),
+        reason: Reason::Gap("Its volumes may continue with one replica, which a restart can cost its last writes."),
+    },
+    Exclusion {
+        one: BAD_DISK,
+        other: parts![S::Corruption],
+        reason: Reason::Contradiction("The scenario has a faulty disk of its own."),
+    },
+    Exclusion {
+        one: BAD_DISK,
+        other: &[Part::Case("a fault of the disk while a volume may have a single replica (`spare_bad_disk`)")],
+        reason: Reason::Guide {
+            page: "operate/changes.md",
+            quote: "A single replica has no copy from which a corrupt block could be repaired.",
+        },
+    },
+    Exclusion {
+        one: BAD_DISK,
+        other: &[Part::Case("a loss of commits that the metadata servers have not heard of (`screen_bad_disk`)")],
+        reason: Reason::Gap("Nobody may be able to notice that loss, and the checker can't tell when somebody is."),
+    },
+    Exclusion {
+        one: parts![F::CorruptData, F::CorruptStore],
+        other: &[Part::Case("a node that is away for longer than `rebuild-after` (`use_corruption`)")],
+        reason: Reason::Gap("The checker can't tell which writes the end of a wait for that node may lose."),
+    },
+    Exclusion {
+        one: BAD_DISK,
+        other: parts![S::DeviceLoss, S::RacingLoss, K::ReadError],
+        reason: Reason::Gap("With a second faulty disk, the simulator can't tell whether a write keeps a copy."),
+    },
+    Exclusion {
+        one: BAD_DISK,
+        other: parts![F::Recovery, F::FullDevices, F::Twins, F::LastingPartition],
+        reason: Reason::Gap("The checks of these features assume that no device is damaged or replaced."),
     },
     Exclusion {
         one: parts![K::ReadError, K::WriteError],
@@ -184,7 +224,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     },
     Exclusion {
         one: parts![F::Recovery],
-        other: parts![F::FullDevices, F::Twins],
+        other: parts![F::FullDevices, F::Twins, F::Outages],
         reason: Reason::Gap("The script of a recovery waits for guests and nodes before these faults end."),
     },
     Exclusion {
@@ -220,7 +260,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         other: parts![
             F::Recovery, F::Compression, F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Snapshots,
             F::Space, F::Scans, F::Limits, F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade, F::MissingReplica,
-            F::LastingPartition,
+            F::LastingPartition, F::CorruptData, F::CorruptStore, F::RevertedDisk, F::Outages, F::Scrub,
         ],
         reason: Reason::Gap("These scenarios prescribe their cluster, their workload and their faults."),
     },

@@ -108,6 +108,16 @@ table! {
         Compression = ("compression", 333),
         /// Nodes run the model of a store. A failure that also shows with it is a bug of the protocol.
         ModelStore = ("model-store", 200),
+        /// One disk corrupts the blocks of guests, beside all other faults.
+        CorruptData = ("corrupt-data", 0),
+        /// One disk corrupts the store's own blocks too: log, index, checkpoints and superblocks.
+        CorruptStore = ("corrupt-store", 0),
+        /// One disk returns to an earlier state.
+        RevertedDisk = ("reverted-disk", 0),
+        /// The power of many hosts fails while a node lags, and another node returns late.
+        Outages = ("outages", 0),
+        /// Nodes scrub their devices every few seconds.
+        Scrub = ("scrub", 0),
         /// Guests use vhost-user, and are migrated often (D6).
         Vhost = ("vhost", 150),
         /// Most guests are block devices (D7, D8).
@@ -281,7 +291,8 @@ impl Overrides {
             {
                 let features = self.forced();
                 let mut draw = Draw { scenario, features };
-                if one <= other && self.try_add(&mut draw, one) && self.try_add(&mut draw, other) {
+                let is_drawn = one.permille() > 0 && other.permille() > 0;
+                if one <= other && is_drawn && self.try_add(&mut draw, one) && self.try_add(&mut draw, other) {
                     pairs.extend(draw.pairs());
                 }
             }
@@ -392,7 +403,8 @@ mod tests {
     fn fixed_seeds_of_the_landing_run_every_scenario_and_feature() {
         let census = census(500);
         assert_eq!(census.scenarios.len(), Scenario::ALL.len(), "{:?}", census.scenarios);
-        assert_eq!(census.features.len(), Feature::ALL.len(), "{:?}", census.features);
+        let drawn = Feature::ALL.iter().filter(|it| it.permille() > 0);
+        assert_eq!(census.features.len(), drawn.count(), "{:?}", census.features);
     }
 
     #[test]

@@ -1,0 +1,245 @@
+//! One faulty disk beside all other faults: it corrupts the blocks of guests or the store's own, or returns to an
+//! earlier state.
+//!
+//! These faults are limited by data, not by kind. Anything may happen as long as each acknowledged write keeps an
+//! intact copy:
+//! - Only one device is faulty, and each write is acknowledged by two.
+//! - The disk is sound from the moment when a volume may have a single replica. Earlier damage stays.
+//! - A device never opens without commits whose loss nobody can notice. An empty device takes its place instead.
+//!
+//! The operator also replaces the disk when its store gives up.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use cairn_proto::disk::DeviceBlock;
+use cairn_proto::ids::CommitSeq;
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_storage_node::testing::{MemoryDevice, Prng};
+use cairn_testkit::rng::Rng;
+
+use super::actors::Actor;
+use super::disk::Lie;
+use super::faulting::Strike;
+use super::nemesis::FaultKind;
+use super::options::Options;
+use super::process::Process;
+use super::swarm::Feature;
+use super::world::World;
+use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
+
+/// Interval at which the operator looks at the faulty disk.
+const TEND_INTERVAL: Duration = Duration::from_secs(2);
+/// Earlier states of the disk that are kept.
+const IMAGES_MAX: usize = 8;
+/// Longer than any node is away. A wait for a device ends after `rebuild_after`, and may then lose a write.
+const REBUILD_AFTER: Duration = Duration::from_secs(90);
+
+/// The faults that corrupt blocks.
+const CORRUPTIONS: [FaultKind; 6] = [
+    FaultKind::BitRot,
+    FaultKind::LostWrite,
+    FaultKind::Misdirected,
+    FaultKind::StaleSector,
+    FaultKind::MisdirectedRead,
+    FaultKind::BadSector,
+];
+
+/// The state of the faulty disk of one seed.
+pub(super) struct BadDisk {
+    rng: Rng,
+    /// Earlier states of the disk, the oldest first.
+    images: VecDeque<MemoryDevice>,
+    /// Whether a volume may have a single replica, so that no further fault may hit the disk.
+    is_spared: bool,
+}
+
+impl BadDisk {
+    pub(super) fn new(seed: u64) -> BadDisk {
+        BadDisk {
+            rng: Rng::stream(seed, "bad-disk"),
+            images: VecDeque::new(),
+            is_spared: false,
+        }
+    }
+}
+
+impl Options {
+    /// Whether the seed has a faulty disk beside its scenario.
+    pub(super) fn has_bad_disk(&self) -> bool {
+        let features = [Feature::CorruptData, Feature::CorruptStore, Feature::RevertedDisk];
+        features.iter().any(|it| self.draw.has(*it))
+    }
+
+    /// Lets the disk corrupt blocks in some of the possible ways.
+    pub(super) fn use_corruption(&mut self) {
+        let rng = &mut Rng::stream(self.seed, "corruptions");
+        let mut kinds = Vec::from_iter(CORRUPTIONS.into_iter().filter(|_| rng.permille(300)));
+        kinds.extend((kinds.is_empty() || rng.permille(500)).then_some(FaultKind::BitRot));
+        self.use_bad_disk(&kinds);
+        self.rebuild_after = REBUILD_AFTER;
+    }
+
+    pub(super) fn use_bad_disk(&mut self, kinds: &[FaultKind]) {
+        self.rot = true;
+        self.add_faults(|kind| kinds.contains(&kind));
+        for volume in &mut self.volumes {
+            if volume.copies < 2 {
+                volume.set_copies(2);
+            }
+            volume.allow_single_replica = false;
+        }
+    }
+}
+
+impl World {
+    pub(super) fn begin_bad_disk(&mut self) {
+        if self.options.has_bad_disk() {
+            self.later(Duration::ZERO, Strike::TendBadDisk);
+        }
+    }
+
+    /// Replaces the disk if its store has given up, and keeps its present state for a later revert. This goes on after
+    /// the faults have ended, because the store may find damage at any time.
+    pub(super) fn tend_bad_disk(&mut self) {
+        let node = self.victim();
+        let has_failed = match self.slots.get(&Process::Node(node)).and_then(|it| it.actor.as_ref()) {
+            Some(Actor::Node(actor)) => actor.status().is_some_and(|status| status.failed.is_some()),
+            _ => false,
+        };
+        if has_failed && self.may_be_unusable(node) {
+            self.kill(Process::Node(node), false);
+            self.replace_bad_disk();
+            self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
+        }
+        self.keep_image();
+        self.later(TEND_INTERVAL, Strike::TendBadDisk);
+    }
+
+    /// Whether `node` has the faulty disk, and a fault may have hit blocks without which its store can't go on.
+    pub(super) fn may_be_unusable(&self, node: u8) -> bool {
+        self.options.has_bad_disk() && self.disks[usize::from(node)].has_lied()
+    }
+
+    /// Puts an empty device in the place of the faulty one, whose node does not run. The new one is as bad.
+    pub(super) fn replace_bad_disk(&mut self) {
+        let node = self.victim();
+        self.note(format_args!("the disk of node-{node} is replaced"));
+        *self.faulting.counts.entry("bad-disk-replaced").or_default() += 1;
+        let disk = &mut self.disks[usize::from(node)];
+        disk.forget_faults();
+        self.setup.renew(node, true, disk);
+        self.bad_disk.images.clear();
+    }
+
+    /// Replaces the disk of `node` before it starts, if its store has refused it, or if it has silently lost commits
+    /// that the metadata servers have not heard of. A lost write can leave such a log.
+    pub(super) fn screen_bad_disk(&mut self, node: u8) {
+        let disk = &self.disks[usize::from(node)];
+        let has_lost_unknown_commits = || {
+            let recovered = self.recovered_commit(disk.device.clone());
+            recovered.is_some_and(|commit| (self.known_commit()..disk.durable_commit).contains(&commit))
+        };
+        if disk.is_unusable || (self.options.has_bad_disk() && disk.has_lost_write && has_lost_unknown_commits()) {
+            self.replace_bad_disk();
+        }
+    }
+
+    /// Returns the last commit that a store finds on `image` of the faulty disk, or `None` if it refuses the device.
+    fn recovered_commit(&self, image: MemoryDevice) -> Option<CommitSeq> {
+        self.setup.inspect_device(self.victim(), image).ok()?.recovered_commit()
+    }
+
+    /// Returns the commit count of the faulty disk in the newest state of the metadata servers.
+    fn known_commit(&self) -> CommitSeq {
+        let device = self.setup.device(self.victim());
+        let record = self.newest_state().and_then(|state| state.devices().get(&device));
+        record.map_or(CommitSeq(0), |record| record.commit_seq)
+    }
+
+    /// Ends the faults of the disk, because a volume is to have a single replica. Returns false, and changes nothing,
+    /// if the disk may be hiding damage that could later cost its entire store.
+    pub(super) fn spare_bad_disk(&mut self) -> bool {
+        let node = self.victim();
+        if self.may_be_unusable(node) {
+            return false;
+        }
+        self.disks[usize::from(node)].disarm();
+        self.bad_disk.is_spared = true;
+        true
+    }
+
+    /// Whether no further fault may hit the disk.
+    pub(super) fn is_bad_disk_spared(&self) -> bool {
+        self.bad_disk.is_spared
+    }
+
+    /// Keeps the disk as a power cut would leave it now.
+    pub(super) fn keep_image(&mut self) {
+        if !self.options.draw.has(Feature::RevertedDisk) || !self.faulting.active {
+            return;
+        }
+        let mut image = self.disks[usize::from(self.victim())].device.clone();
+        image.power_cut(&mut Prng::new(self.bad_disk.rng.word()));
+        if self.bad_disk.images.len() == IMAGES_MAX {
+            self.bad_disk.images.pop_front();
+        }
+        self.bad_disk.images.push_back(image);
+    }
+
+    /// Cuts the power of the faulty disk's node, and returns the disk to an earlier state, if there is one of which the
+    /// metadata servers can tell that it is old.
+    pub(super) fn revert_disk(&mut self) {
+        let node = self.victim();
+        let known = self.known_commit();
+        let skipped = *self.bad_disk.rng.pick(&[0, 0, 1, 3]);
+        let mut images = self.bad_disk.images.iter().rev().skip(skipped);
+        let is_old = |image: &&MemoryDevice| self.recovered_commit((*image).clone()).is_some_and(|it| it < known);
+        let image = images.find(is_old).filter(|_| !self.bad_disk.is_spared).cloned();
+        self.kill(Process::Node(node), true);
+        let pause = self.span();
+        self.later(pause, Strike::Restart(Process::Node(node)));
+        if let Some(image) = image {
+            self.note(format_args!(
+                "the disk of node-{node} returns to a state before commit {known}"
+            ));
+            *self.faulting.counts.entry("disk-reverted").or_default() += 1;
+            self.disks[usize::from(node)].revert(self.schedule.now(), image);
+            self.bad_disk.images.clear();
+        }
+    }
+
+    /// Injects a fault of `CORRUPTIONS`. It hits one of the last `recent` blocks that were written, or the next write
+    /// or read.
+    pub(super) fn corrupt_disk(&mut self, kind: FaultKind, recent: usize) {
+        let node = usize::from(self.victim());
+        let has = |feature| self.options.draw.has(feature);
+        let rng = &mut self.bad_disk.rng;
+        let hits_store = has(Feature::CorruptStore) && (!has(Feature::CorruptData) || rng.permille(500));
+        let disk = &mut self.disks[node];
+        let is_target = |at: &DeviceBlock| {
+            let block = disk.device.peek(*at);
+            *block != [0; BLOCK_BYTES] && content_of(block).is_none() == hits_store
+        };
+        let places = Vec::from_iter(disk.written.iter().rev().copied().filter(is_target).take(recent));
+        if self.bad_disk.is_spared || places.is_empty() {
+            return;
+        }
+        let at = *rng.pick(&places);
+        let offset = rng.within(1, disk.device.geometry().blocks - 1);
+        match kind {
+            FaultKind::LostWrite => disk.lie(Lie::Lost, hits_store),
+            FaultKind::Misdirected if hits_store => disk.lie(Lie::Onto(at), true),
+            FaultKind::Misdirected => disk.lie(Lie::Misdirected(offset), false),
+            FaultKind::MisdirectedRead => disk.misdirect_read(at, hits_store),
+            FaultKind::BadSector => disk.spoil_sector(at),
+            FaultKind::StaleSector => disk.revert_sector(at, rng.index(SECTORS_PER_BLOCK) * SECTOR_BYTES),
+            _ => disk.flip_bit(at, rng.index(BLOCK_BYTES * 8)),
+        }
+        let owner = if hits_store { "the store" } else { "a guest" };
+        self.note(format_args!(
+            "node-{node}: {} with {at}, a block of {owner}",
+            kind.name()
+        ));
+    }
+}

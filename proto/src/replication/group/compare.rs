@@ -363,6 +363,7 @@ impl Group {
     /// Keeps guests going while the comparison of `participants` waits for missing members (rule FD5). Returns true if
     /// it has restarted the comparison, because one of them has arrived.
     fn continue_undecided(&mut self, cx: &mut Context, participants: SlotMask) -> bool {
+        crate::coverage::hit("waits-for-undecided-write");
         self.serve_early_from(cx, cx.now);
         let is_proposed = self.change.is_some_and(|change| change.step != Step::Planned);
         if !self.present().minus(participants).is_empty() && !is_proposed {

@@ -157,6 +157,7 @@ impl Group {
             false => is_own || !others.is_empty(),
         };
         if lacks && self.phase.is_serving() && !cx.has_bug(Planted::DoubtIgnored) {
+            crate::coverage::hit("doubt-in-served-group");
             self.mark_dirty(slot, view, doubt.range);
         }
         // The doubts are settled when the member is logged as caught up.
@@ -241,6 +242,7 @@ impl Group {
     /// Stops the resync of `target`, which has writes that the group has lost. Its device records that, so that a later
     /// holder does not skip the blocks below its watermark.
     pub(super) fn keep_newer_replica(&mut self, cx: &mut Context, target: Slot) {
+        crate::coverage::hit("newer-replica-kept");
         let replica = &mut self.replicas[target];
         (replica.doubts.is_newer, replica.doubts.needs_mark) = (true, true);
         replica.has_lost_commits = true;

@@ -392,6 +392,7 @@ impl Group {
         let is_unreadable = is_lost || all.minus(state.damaged).is_empty() && state.queried.is_empty();
         state.is_blocked_by_damage = is_unreadable || !state.damaged.is_empty() && state.queried.is_empty();
         if is_lost && !away.minus(state.damaged).is_empty() || is_unreadable && !may_come.is_empty() {
+            crate::coverage::hit_if(!may_come.is_empty(), "damaged-read-waits");
             // No event wakes the read when the member is given up on, so use a timer.
             self.io.reads_wait = true;
             self.schedule_health_check(cx);

@@ -190,6 +190,7 @@ impl Group {
             return;
         }
         if !self.awaited_for_lost_commits(cx).is_empty() {
+            crate::coverage::hit("waits-for-lost-commits");
             return self.schedule_health_check(cx);
         }
         let participants = self.members_to_compare(cx, present);
@@ -239,6 +240,7 @@ impl Group {
             self.change.is_none(),
             "a group is served before its configuration is known"
         );
+        crate::coverage::hit_if(!refilled.is_empty(), "reverted-member-refilled");
         self.renew_after_dropped_writes(cx);
         self.startup = StartupState::default();
         self.phase = Phase::Serving;

@@ -277,6 +277,7 @@ impl Group {
             }
             if lacking.len() >= needed && previous.is_some_and(is_readable) {
                 // The write had no quorum, so nobody has read it or has been told that it is durable.
+                crate::coverage::hit("unacknowledged-damage-replaced");
                 for (_, response) in responses.iter_mut().filter(|(slot, _)| !lacking.contains(*slot)) {
                     response.blocks[i] = BlockState::ABSENT;
                 }

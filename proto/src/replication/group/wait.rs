@@ -140,6 +140,7 @@ impl Group {
             let replica = &mut self.replicas[slot];
             (replica.health.is_given_up, replica.doubts.is_newer) = (true, false);
         }
+        crate::coverage::hit("wait-ended");
         self.has_dropped_writes |= cause != WaitCause::DamagedBlocks;
         match cause {
             WaitCause::DamagedBlocks => self.retry_reads(cx),

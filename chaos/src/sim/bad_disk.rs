@@ -132,6 +132,14 @@ impl World {
         self.bad_disk.images.clear();
     }
 
+    /// Returns the time for which the leader waits for a replaced disk, before it rebuilds its replicas.
+    pub(super) fn replacement_delay(&self) -> Duration {
+        match self.options.has_bad_disk() && self.setup.has_renewed() {
+            true => self.options.rebuild_after,
+            false => Duration::ZERO,
+        }
+    }
+
     /// Replaces the disk of `node` before it starts, if its store has refused it, or if it has silently lost commits
     /// that the metadata servers have not heard of. A lost write can leave such a log.
     pub(super) fn screen_bad_disk(&mut self, node: u8) {

@@ -134,7 +134,7 @@ impl World {
         let end = self.now() + bound;
         let mut pause = Duration::from_millis(500);
         while let Some(words) = self.what_is_missing(goal)? {
-            if self.now() >= end {
+            if self.now() >= end + self.replacement_delay() {
                 return Err(self.broken(goal.promise(), words));
             }
             self.pass(pause)?;

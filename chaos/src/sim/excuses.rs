@@ -54,25 +54,22 @@ excuses! {
         when: "until the block is overwritten, or the device works again. In a snapshot it lasts",
         reason: Reason::Guide {
             page: "operate/changes.md",
-            quote: "A single replica has no copy from which a corrupt block could be repaired.",
+            quote: "A single replica has no copy from which later corruption could be repaired.",
         },
     };
     OPEN_WRITE_DAMAGED = Excuse {
         name: "open-write-damaged",
         what: "an I/O error for a block whose newest write was not acknowledged, and is unreadable on one device",
         when: "until a later attachment has completed an operation on the block. In a snapshot it lasts",
-        reason: Reason::Guide {
-            page: "reference/known-issues.md",
-            quote: "A write had reached only one device, and was corrupted there before the volume was attached again.",
-        },
+        reason: Reason::Gap("The guide allows it only after a wait has timed out. Seeds of `bad_disk` don't use it."),
     };
     INTACT_REPLICA_REPLACED = Excuse {
         name: "intact-replica-replaced",
         what: "an I/O error for a block that is corrupted on one of two replicas, after a rebuild replaced the other",
         when: "until the replaced device has been back for 30 s",
         reason: Reason::Guide {
-            page: "reference/known-issues.md",
-            quote: "A guest gets an I/O error for a block while a node is down.",
+            page: "concepts/guarantees.md",
+            quote: "| only damaged copies of a block | reads of that block | the same. The reads then fail |",
         },
     };
     DAMAGE_REMAINS = Excuse {

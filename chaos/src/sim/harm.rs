@@ -48,7 +48,8 @@ impl World {
             let mut writers = self.writers_of(content);
             writers.any(|writer| self.history.is_open_and_newest(writer, content.block, number))
         });
-        let is_open = (self.options.rot && is_open) || self.has_unreadable_open_write(number);
+        let is_open =
+            (self.options.rot && !self.options.has_bad_disk() && is_open) || self.has_unreadable_open_write(number);
         self.excused
             .by(ONLY_REPLICA_DAMAGED, self.has_one_bad_copy(op.volume, &blocks))
             || self.excused.by(OPEN_WRITE_DAMAGED, is_open)
@@ -99,7 +100,7 @@ impl World {
                 && blocks.contains(&content.block)
                 && self.writers_of(content).any(may_be_only_copy)
         };
-        self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
+        !self.options.has_bad_disk() && self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
     }
 
     /// Whether what the device that lies has damaged of a block may be a write that nobody was ever told of: then the

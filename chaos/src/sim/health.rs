@@ -180,10 +180,15 @@ impl World {
                 self.degraded_groups(state) > 0
             }
             DeviceDown | DeviceFailed | NodeWithoutDevice => has_lost_devices,
-            DeviceLostWrites => self
-                .disks
-                .iter()
-                .any(|disk| disk.has_lied() || disk.reverted_at.is_some()),
+            DeviceLostWrites => {
+                let is_faulty = |node: u8| {
+                    let disk = &self.disks[usize::from(node)];
+                    disk.has_lied() || disk.reverted_at.is_some()
+                };
+                // The record of a replaced disk keeps its flag.
+                let mut flagged = state.devices().iter().filter(|(_, device)| device.lost_writes);
+                flagged.all(|(id, _)| self.setup.node_of(id).map_or(self.options.has_bad_disk(), is_faulty))
+            }
             NodeDown => self.wrong_down_nodes().is_none(),
             GuestErrors => self.guest_health.has_errors,
             GuestWaits => self.guest_health.oldest_request().is_some(),

@@ -386,6 +386,7 @@ impl World {
         };
         self.make_room_for_lost_growths()?;
         if self.run_until(COMPLETE_BOUND, |world| !unfinished(world, false))?
+            || self.run_until(self.replacement_delay(), |world| !unfinished(world, false))?
             || (!unfinished(self, true) && self.run_until(DISPLACED_BOUND, |world| !unfinished(world, false))?)
         {
             return Ok(());

@@ -184,7 +184,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         other: &[Part::Case("a fault of the disk while a volume may have a single replica (`spare_bad_disk`)")],
         reason: Reason::Guide {
             page: "operate/changes.md",
-            quote: "A single replica has no copy from which a corrupt block could be repaired.",
+            quote: "A single replica has no copy from which later corruption could be repaired.",
         },
     },
     Exclusion {

@@ -109,15 +109,15 @@ table! {
         /// Nodes run the model of a store. A failure that also shows with it is a bug of the protocol.
         ModelStore = ("model-store", 200),
         /// One disk corrupts the blocks of guests, beside all other faults.
-        CorruptData = ("corrupt-data", 0),
+        CorruptData = ("corrupt-data", 150),
         /// One disk corrupts the store's own blocks too: log, index, checkpoints and superblocks.
-        CorruptStore = ("corrupt-store", 0),
+        CorruptStore = ("corrupt-store", 150),
         /// One disk returns to an earlier state.
-        RevertedDisk = ("reverted-disk", 0),
+        RevertedDisk = ("reverted-disk", 150),
         /// The power of many hosts fails while a node lags, and another node returns late.
-        Outages = ("outages", 0),
+        Outages = ("outages", 200),
         /// Nodes scrub their devices every few seconds.
-        Scrub = ("scrub", 0),
+        Scrub = ("scrub", 200),
         /// Guests use vhost-user, and are migrated often (D6).
         Vhost = ("vhost", 150),
         /// Most guests are block devices (D7, D8).

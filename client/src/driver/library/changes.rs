@@ -50,8 +50,8 @@ impl Volume {
             None => return Err(OpenError::NotFound(since)),
             Some(BaseRelation::Unusable) => {
                 let message = format!(
-                    "`{}` does not descend from bookmark `{since}`, so an incremental backup is not possible: take a \
-                     full backup",
+                    "`{}` does not descend from `{since}`, or has lost writes since, so an incremental backup is not \
+                     possible: take a full backup",
                     self.name()
                 );
                 return Err(OpenError::MarkUnusable(message));

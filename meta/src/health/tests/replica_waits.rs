@@ -7,7 +7,7 @@ use cairn_api::admin::{AdoptVolumeRequest, GroupPhase, Health, ReplicaWaitId, Wa
 use cairn_api::internal::{self, AttachmentAdvice, ReportAttachmentsRequest};
 use cairn_api::{Code, ProblemCode};
 use cairn_proto::doubt::Doubt;
-use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, NodeId, Seq, Version};
+use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, NodeId, Seq, Version, VolumeId};
 use cairn_proto::replication::{GroupWait, WaitCause};
 use cairn_proto::units::BlockRange;
 use cairn_trust::Role;
@@ -25,7 +25,7 @@ use crate::state::access::Caller;
 use crate::state::access::tests::caller;
 use crate::state::command::{AcceptLoss, Attach, Detach};
 use crate::state::events::EventKind;
-use crate::state::history::tests::V;
+use crate::state::history::tests::{V, W, clone};
 use crate::state::protection::tests::{key_owner, lock};
 use crate::state::tests::{Fixture, attach, by_name, device};
 
@@ -647,4 +647,58 @@ fn a_tenant_cannot_make_a_running_device_save_blocks() {
         TENANT_WAIT_MIN_MS / 1000 + 4
     ));
     assert_eq!(requested_checks(&mut rig, 1), []);
+}
+
+/// Whether changes can be listed since all snapshots and bookmarks of volume `id`.
+fn has_usable_bases(rig: &Rig, id: VolumeId) -> bool {
+    let snapshots = &rig.state().volumes()[&id].history.snapshots;
+    assert!(!snapshots.is_empty());
+    snapshots.values().all(|it| it.view.is_some())
+}
+
+#[test]
+fn an_accepted_loss_leaves_no_base_for_an_increment_of_the_volume_or_its_clone() {
+    let mut rig = with_volume();
+    let holder = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    let layer = rig.fixture.take(V, "s");
+    rig.apply(clone(V, layer, "w"));
+    rig.fixture.take(W, "s");
+    rig.apply_as(&holder, attach("v", 1, true));
+    report(&mut rig, &holder, &wait(WaitCause::LostCommits));
+    assert!(has_usable_bases(&rig, V) && has_usable_bases(&rig, W));
+    let count = rig.fixture.history().changes.count;
+
+    accept_shown_waits(&mut rig);
+    assert!(!has_usable_bases(&rig, V) && !has_usable_bases(&rig, W));
+    assert!(rig.fixture.history().changes.count > count, "no schedule skips it");
+    let later = rig.fixture.take(V, "later");
+    assert!(rig.fixture.history().snapshots[&later].view.is_some());
+}
+
+#[test]
+fn a_dismissed_newer_replica_leaves_no_base_for_an_increment() {
+    let (mut rig, _) = with_newer_replica();
+    let epoch = rig.state().groups()[&GROUP].epoch.0;
+    assert_eq!(rig.fixture.configure(1, epoch, &[2, 3], &[]), Ok(None));
+    rig.fixture.take(V, "s");
+    assert!(has_usable_bases(&rig, V));
+    discard_shown_late_writes(&mut rig);
+    assert!(!has_usable_bases(&rig, V));
+}
+
+#[test]
+fn discarded_writes_that_no_snapshot_has_keep_the_base_for_an_increment() {
+    let mut rig = with_volume();
+    let holder = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    rig.fixture.take(V, "s");
+    rig.apply_as(&holder, attach("v", 1, true));
+    stop_nodes(&mut rig, &[1]);
+    let seconds = timeout_s(&rig);
+    assert!(keep_waiting(
+        &mut rig,
+        &holder,
+        &wait(WaitCause::UndecidedWrites),
+        seconds
+    ));
+    assert!(has_usable_bases(&rig, V));
 }

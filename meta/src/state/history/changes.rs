@@ -5,8 +5,11 @@
 //! consecutive numbers, the holder wrote nothing between them. When a holder releases the volume, it reports the number
 //! that the next cut would have. Whenever the metadata service lacks this information, it assumes a change.
 
-use cairn_proto::ids::{Generation, Layer};
+use std::collections::BTreeSet;
 
+use cairn_proto::ids::{Generation, Layer, VolumeId};
+
+use crate::state::State;
 use crate::state::codec::record;
 
 record! {
@@ -54,5 +57,28 @@ impl Changes {
         let last = next_write.and_then(|next| Some((generation, next.checked_sub(1)?)));
         let open = self.open.take();
         self.count += u64::from(last.is_none() || last != open);
+    }
+}
+
+impl State {
+    /// Records that blocks of volume `id` and of its snapshots may have returned to older contents without a write. No
+    /// list of changes has such blocks, so the existing snapshots and bookmarks stop being bases for these lists. The
+    /// next backup and the next round of a mirror then compare hashes (rules BK5 and MR14).
+    ///
+    /// The same applies to the volume's clones, because they read from its snapshots.
+    pub(in crate::state) fn note_reverted(&mut self, id: VolumeId) {
+        let (mut pending, mut visited) = (vec![id], BTreeSet::new());
+        while let Some(id) = pending.pop() {
+            let Some(volume) = self.volumes.get_mut(&id).filter(|_| visited.insert(id)) else {
+                continue;
+            };
+            // A schedule would otherwise skip the volume as unchanged.
+            volume.history.changes.count += 1;
+            for snapshot in volume.history.snapshots.values_mut() {
+                snapshot.view = None;
+                pending.extend(snapshot.clones.iter().copied());
+            }
+            self.abandon_incoming_point(id);
+        }
     }
 }

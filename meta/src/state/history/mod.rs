@@ -139,7 +139,8 @@ record! {
         pub freeze_failure: Option<String>,
         /// Number of the snapshot, or of the volume's current state, that now contains this snapshot's writes. That is
         /// the snapshot itself until it is deleted, and afterwards the successor into which its writes were merged.
-        /// `None` if only a bookmark remains and its branch of the history was deleted.
+        /// `None` if the changes since the snapshot can't be listed: only a bookmark remains and its branch of the
+        /// history was deleted, or the volume has lost writes since.
         pub view: Option<Layer>,
         /// Sequence number of the last write that the snapshot includes. For each block, the snapshot shows the newest
         /// write up to this one.

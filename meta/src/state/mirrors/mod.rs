@@ -138,6 +138,7 @@ record! {
 record! {
     /// A point that a follower is copying.
     pub struct IncomingPoint {
+        /// The id of the point. 0 if a member has lost writes, so that the copy must start over.
         pub id: u64,
         /// See [`Point::taken_ms`].
         pub taken_ms: u64,

@@ -140,6 +140,20 @@ impl State {
         }
     }
 
+    /// Makes the copy of a point start over if it includes volume `id`, which may have lost writes before the cursor.
+    ///
+    /// The running round fails at its next step. It is not fenced, because it may be the holder that has yet to learn
+    /// of the end of a wait (rule FD8).
+    pub(in crate::state) fn abandon_incoming_point(&mut self, id: VolumeId) {
+        if let Some(member) = self.volumes.get(&id).and_then(|it| it.mirror.as_ref())
+            && let Some(mirror) = self.mirrors.by_name.get_mut(&member.mirror.name)
+            && let Some(incoming) = mirror.incoming.as_mut().filter(|it| it.sizes.contains_key(&member.key))
+        {
+            incoming.id = 0;
+            incoming.cursor = (0, 0);
+        }
+    }
+
     pub(in crate::state) fn sync_mirror(&mut self, time_ms: u64, command: &SyncMirror) -> Result<Outcome, Refusal> {
         self.change_mirror(time_ms, &command.mirror, |_, mirror| {
             if mirror.role != MirrorRole::Follower {

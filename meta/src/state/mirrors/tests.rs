@@ -2,6 +2,7 @@
 
 use cairn_api::limits::MIRROR_POINTS_MAX;
 use cairn_proto::identity::DiskIdentity;
+use cairn_proto::ids::{GroupId, GroupIndex};
 use cairn_proto::level::Level;
 use cairn_trust::Role;
 
@@ -16,6 +17,7 @@ use crate::state::identity::IdentitySource;
 use crate::state::identity::tests::passes_only_without;
 use crate::state::protection::tests::lock;
 use crate::state::recovery::tests::{finish, restart, told};
+use crate::state::replicas::waits::{EndWaits, WaitEnd, WaitEnding, WaitKind, WaitSubject};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::state::volumes::labels::tests::update;
 use crate::state::volumes::trash::tests::trash;
@@ -736,4 +738,45 @@ fn a_peer_that_keeps_replacing_members_is_delayed_until_an_operator_agrees() {
     })
     .unwrap();
     site.copy_point(u8::MAX, &["v", "w"]);
+}
+
+#[test]
+fn follower_starts_its_copy_over_after_writes_of_a_round_were_discarded() {
+    let mut site = follower();
+    site.begin_copy(2, &["v", "w"]);
+    let (round, volume) = (site.round(), site.0.names["v"]);
+    site.apply(SaveCursor {
+        round: round.clone(),
+        point: 2,
+        cursor: (u64::from(b'v'), 100),
+    })
+    .unwrap();
+    let end = WaitEnd {
+        group: GroupId {
+            volume,
+            index: GroupIndex(0),
+        },
+        generation: site.0.volumes[&volume].generation,
+        number: 1,
+        subject: WaitSubject {
+            kind: WaitKind::UndecidedWrites,
+            awaited: vec![device(1)],
+            lost_commits: Vec::new(),
+        },
+        writes: Vec::new(),
+        blocks: 0,
+        ending: WaitEnding::TimedOut,
+    };
+    site.apply(EndWaits {
+        waits: vec![end],
+        newer_replicas: Vec::new(),
+    })
+    .unwrap();
+    assert!(site.0.volumes[&volume].holder.is_some(), "the round learns of the end");
+    assert_eq!(site.refused(CommitPoint { round, point: 2 }), Code::StaleGeneration);
+
+    let begin = site.claim_round(3, &["v", "w"]);
+    site.apply(BeginPoint { point: 2, ..begin }).unwrap();
+    let incoming = site.mirror().incoming.as_ref().unwrap();
+    assert_eq!((incoming.id, incoming.cursor), (2, (0, 0)));
 }

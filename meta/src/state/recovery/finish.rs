@@ -126,6 +126,9 @@ impl State {
         for id in Vec::from_iter(self.volumes.keys().copied()) {
             self.rejoin_mirror(time_ms, id, command.accept_loss.contains(&id));
         }
+        for id in &command.accept_loss {
+            self.note_reverted(*id);
+        }
         let recovered = self.volumes.len() as u64;
         let left = self.discovered().len() as u64;
         let details = EventDetails::RecoveryFinished { recovered, left };
@@ -149,6 +152,9 @@ impl State {
             self.serve(time_ms, id, groups);
             self.link_clones(id);
             self.rejoin_mirror(time_ms, id, command.accept_loss);
+            if command.accept_loss {
+                self.note_reverted(id);
+            }
             let name = &self.volumes[&id].name;
             self.log_event(Event::new(time_ms, EventDetails::VolumeAdopted).of_volume(id, name));
         }

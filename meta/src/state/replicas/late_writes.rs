@@ -266,6 +266,10 @@ impl State {
 
     /// Removes the records `ids` of `volume`. A replica whose check has failed may then be overwritten.
     pub(super) fn discard_late_writes(&mut self, time_ms: u64, volume: VolumeId, ids: &[u64]) {
+        let is_dismissed = |(group, _): &(GroupId, DeviceId), id: &u64| group.volume == volume && ids.contains(id);
+        if self.late_writes.kept.iter().any(|(key, id)| is_dismissed(key, id)) {
+            self.note_reverted(volume);
+        }
         if self.late_writes.forget(volume, |id| ids.contains(&id)) {
             self.releases += 1;
             // A kept replica would otherwise prove the loss again when it joins (rule 72).

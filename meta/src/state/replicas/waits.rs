@@ -263,6 +263,7 @@ impl State {
                 self.release_kept_replica(end.group, *device);
             }
         }
+        self.invalidate_copies(end);
         let volume = self.volumes.get_mut(&end.group.volume).expect("the group exists");
         // An awaited device may have writes below its watermark that the others will never get (rule 72).
         volume.note_rewritten();
@@ -284,6 +285,24 @@ impl State {
             let mut event = Event::new(time_ms, details).of_volume(end.group.volume, &name);
             event.group = Some(group);
             self.log_device_event(event, *awaited);
+        }
+    }
+
+    /// Keeps backups and mirrors from relying on the writes that `end` gives up.
+    fn invalidate_copies(&mut self, end: &WaitEnd) {
+        let id = end.group.volume;
+        let oldest = end.writes.iter().map(|write| write.version).min();
+        let may_be_in_snapshot = self.volumes[&id]
+            .history
+            .snapshots
+            .values()
+            .any(|it| it.confirmed && oldest.is_none_or(|oldest| oldest <= it.cut));
+        match end.subject.kind {
+            // Reads of these blocks fail, so no copy gets other contents.
+            WaitKind::DamagedBlocks => {}
+            // Only confirmed snapshots are copied, so a power failure does not cost a comparison of the whole volume.
+            WaitKind::UndecidedWrites if !may_be_in_snapshot => self.abandon_incoming_point(id),
+            WaitKind::UndecidedWrites | WaitKind::LostCommits | WaitKind::NewerReplica => self.note_reverted(id),
         }
     }
 }

@@ -171,10 +171,11 @@ impl State {
     /// forged reports.
     pub(crate) fn can_keep_replica(&self, id: GroupId, device: &DeviceId) -> bool {
         let kept = &self.late_writes.kept;
+        let from_group = kept.range((id, DeviceId::default())..);
         let group = self.groups.get(&id);
         group.is_some_and(|group| group.joining.contains(device) || group.stale.contains(device))
             && !kept.contains_key(&(id, *device))
-            && kept.keys().filter(|(group, _)| *group == id).count() < KEPT_REPLICAS_PER_GROUP_MAX
+            && from_group.take_while(|(key, _)| key.0 == id).count() < KEPT_REPLICAS_PER_GROUP_MAX
     }
 
     /// Records that the replica of group `id` on `device` has acknowledged writes which the group has lost.
@@ -278,5 +279,32 @@ impl State {
             record.revise();
             self.log_volume_event(volume, time_ms, EventDetails::LateWritesDismissed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::GroupIndex;
+
+    use super::*;
+    use crate::state::history::tests::V;
+    use crate::state::tests::{Fixture, attach, device};
+
+    #[test]
+    fn the_limit_of_kept_replicas_counts_only_those_of_the_same_group() {
+        let mut fixture = Fixture::with_volume();
+        fixture.apply(attach("v", 1, false)).unwrap();
+        assert_eq!(fixture.configure(1, 1, &[2, 3], &[1]), Ok(None));
+        let [before, own, after] = [V.0 - 1, V.0, V.0 + 1].map(|volume| GroupId {
+            volume: VolumeId(volume),
+            index: GroupIndex(0),
+        });
+        for group in [before, after, own] {
+            for number in 0..KEPT_REPLICAS_PER_GROUP_MAX as u8 {
+                assert!(fixture.0.can_keep_replica(own, &device(1)));
+                fixture.0.late_writes.kept.insert((group, device(10 + number)), 1);
+            }
+        }
+        assert!(!fixture.0.can_keep_replica(own, &device(1)));
     }
 }

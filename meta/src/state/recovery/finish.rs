@@ -451,6 +451,7 @@ impl State {
             self.put_group(GroupId { volume: id, index }, group);
         }
         self.cancel_unconfirmed_lowering(time_ms, id);
+        self.verify_after_lost_raise(id);
         self.releases += 1;
         self.deletions += 1;
     }

@@ -45,12 +45,13 @@ impl State {
             return;
         };
         let is_single_allowed = volume.allow_single_replica;
+        let is_unchanged = volume.redundancy() == former;
         // A group can be smaller only after a confirmation, or after an accepted loss.
         let is_large_enough = |group: &Group| {
             group.in_sync.len() + group.joining.len() + group.stale.len() >= usize::from(former.replicas)
                 && (group.in_sync.len() >= usize::from(former.write_quorum) || is_single_allowed)
         };
-        let is_possible = self.groups_of(id).all(|(_, group)| is_large_enough(group));
+        let is_possible = is_unchanged || self.groups_of(id).all(|(_, group)| is_large_enough(group));
         if is_possible && !self.planted.is(Planted::RecoveryLowersQuorum) {
             let volume = self.volumes.get_mut(&id).expect("the volume is served");
             volume.replica_change = (volume.write_quorum < former.write_quorum).then_some(ReplicaChange {

@@ -181,11 +181,13 @@ impl Volume {
         // After a recovery the guaranteed quorum may be the lowest of all.
         let guaranteed = Redundancy::majority(2 * self.quorums().write_quorum - 1);
         let lower = certain.lower_bound(announced).lower_bound(guaranteed);
+        // A lowering that is being verified has changed no value yet, but its cancellation must be reported.
+        let is_lowering = lower != certain || !self.target_redundancy().is_at_least(certain);
         Volume {
             replicas: lower.replicas,
             write_quorum: lower.write_quorum,
             replica_change: None,
-            lowered_from: (lower != certain).then_some(certain),
+            lowered_from: is_lowering.then_some(certain),
             // A recovery starts a new turn, which would cancel the eviction.
             holder_revoked: self.holder_revoked || self.is_evicted(),
             losses: crate::state::recovery::Losses {

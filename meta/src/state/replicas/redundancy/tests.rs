@@ -496,3 +496,30 @@ fn a_recovery_cancels_an_unconfirmed_lowering() {
         assert_eq!((volume(&second).replica_change, needed(&second)), (None, (3, 3, 1)));
     }
 }
+
+#[test]
+fn a_recovery_reports_that_it_has_cancelled_a_lowering_during_its_verification() {
+    let mut old = attached(3);
+    old.apply(set(1)).unwrap();
+    let cancelled = EventDetails::LoweringCancelledByRecovery {
+        replicas: 3,
+        write_quorum: 2,
+    };
+    for backup in [&old.0, &State::default()] {
+        let new = recover(Planted::Nothing, backup, &old, 10);
+        assert_eq!((volume(&new).replicas, volume(&new).replica_change), (3, None));
+        assert!(has_event(&new, &cancelled));
+    }
+}
+
+#[test]
+fn a_recovery_during_a_raise_keeps_the_added_replica_until_the_members_are_verified() {
+    let mut old = being_raised().fixture;
+    let spare = group(&old).rebuilding[0];
+    admit(&mut old, spare);
+    let mut new = recover(Planted::Nothing, &State::default(), &old, 10);
+    assert_eq!((volume(&new).replicas, volume(&new).desired_replicas()), (1, 2));
+    assert!(volume(&new).losses.redundancy);
+    verify(&mut new);
+    assert_eq!(volume(&new).desired_replicas(), 1);
+}

@@ -3,9 +3,10 @@
 
 use cairn_api::Code;
 use cairn_proto::ids::{Epoch, Generation, Revision, VolumeId};
+use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::planted::Planted;
 
-use super::ReplicaChange;
+use super::{ReplicaChange, adjusted};
 use crate::state::codec::record;
 use crate::state::model::{Group, State};
 use crate::state::{Outcome, Refusal};
@@ -52,6 +53,33 @@ impl State {
         let announced = self.volumes[&id].replica_change.filter(|it| it.announced.is_some());
         if let Some(change) = announced.filter(|it| self.needs_verification(id, *it)) {
             self.request_verification(id, change);
+        }
+    }
+
+    /// Keeps the replicas that were admitted for a raise of volume `id`, which a metadata recovery has just ended,
+    /// until all members are verified. The holder would otherwise eject them at once (rule RC6).
+    pub(in crate::state) fn verify_after_lost_raise(&mut self, id: VolumeId) {
+        let members = |group: &Group| {
+            let has_moved = group.moving.as_ref().is_some_and(|it| group.in_sync.contains(&it.to));
+            group.in_sync.len() - usize::from(has_moved)
+        };
+        let most = self.groups_of(id).map(|(_, group)| members(group)).max();
+        let desired_replicas = most.unwrap_or(0).min(REPLICAS_MAX) as u8;
+        let volume = self.volumes.get_mut(&id).expect("the volume is served");
+        if !volume.losses.redundancy || volume.replica_change.is_some() || desired_replicas <= volume.replicas {
+            return;
+        }
+        volume.replica_change = Some(ReplicaChange {
+            target: volume.redundancy(),
+            former: volume.redundancy(),
+            desired_replicas,
+            guaranteed_quorum: volume.write_quorum,
+            announced: None,
+            verification: Some(volume.revision),
+        });
+        for (group_id, group) in self.remove_groups(id) {
+            let group = adjusted(&group, &self.volumes[&id], false);
+            self.put_group(group_id, group);
         }
     }
 

@@ -29,7 +29,10 @@ pub(super) fn awaited_by_guest(cluster: &ClusterView<'_>, id: VolumeId) -> Optio
     let blocking = waits.filter(|(_, it)| it.wait.cause != WaitCause::NewerReplica);
     let (_, reported) = blocking.min_by_key(|(_, it)| !it.wait.cause.needs_operator())?;
     let awaited = device_list(cluster.state, &reported.wait.awaited);
-    Some(format!("{awaited}, which may have the only good copy of the data"))
+    Some(match reported.wait.is_loss_of_only_member() {
+        true => format!("an operator, because {awaited} has lost acknowledged writes"),
+        false => format!("{awaited}, which may have the only good copy of the data"),
+    })
 }
 
 fn device_list(state: &State, devices: &[DeviceId]) -> String {
@@ -51,6 +54,10 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
             format!("waits for {awaited}, which may have the only good copy of recent writes to {ranges}"),
             format!("recent writes to {ranges} are undone, although they may be acknowledged and intact on {awaited}"),
         ),
+        WaitCause::LostCommits if wait.is_loss_of_only_member() => (
+            format!("waits for an operator: its only in-sync replica, on {awaited}, has lost acknowledged writes"),
+            format!("{ranges} may return to older data"),
+        ),
         WaitCause::LostCommits => (
             format!(
                 "waits for {awaited}, which may have the only copy of acknowledged writes that {} has lost",
@@ -70,6 +77,9 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
              (`rebuild-after`)",
             HealSettings::of(state).timeout().as_secs()
         ),
+        WaitCause::LostCommits if wait.is_loss_of_only_member() => {
+            format!("To continue with older data, run {accept}. Then check the guest's data, or restore a backup")
+        }
         WaitCause::LostCommits => format!("Bring the device back online. If it is permanently lost, run {accept}"),
         WaitCause::NewerReplica => {
             format!("Check the guest's data, and copy that disk if you need it. Then run {accept}")

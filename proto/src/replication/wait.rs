@@ -17,7 +17,7 @@ pub enum WaitCause {
     /// acknowledged (rules FD5 and FD6).
     UndecidedWrites,
     /// Members have lost commits, and the other available members are too few to have all acknowledged writes (rule
-    /// FD4).
+    /// FD4). Or the only in-sync member has lost acknowledged writes, and is itself named as awaited (rule FD12).
     LostCommits,
     /// A device has returned with acknowledged writes that the group has lost. Its replica is kept as it is (rule FD9).
     NewerReplica,
@@ -53,4 +53,12 @@ pub struct GroupWait {
     pub blocks: u64,
     /// Time since the wait began.
     pub waited: Duration,
+}
+
+impl GroupWait {
+    /// Returns true if the group's only in-sync member has lost writes, so that no device can bring them back (rule
+    /// FD12). In any other wait for lost commits, some member that has lost them is present, and so is not awaited.
+    pub fn is_loss_of_only_member(&self) -> bool {
+        self.cause == WaitCause::LostCommits && self.awaited == self.lost_commits
+    }
 }

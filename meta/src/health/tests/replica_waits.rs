@@ -196,6 +196,22 @@ pub(super) fn writes_are_missing_until_an_operator_accepts_the_loss(case: Case) 
 }
 
 #[test]
+fn a_loss_on_the_only_replica_does_not_ask_for_the_device_to_return() {
+    let (mut rig, holder) = with_holder();
+    let wait = GroupWait {
+        lost_commits: vec![device(1)],
+        ..wait(WaitCause::LostCommits)
+    };
+    assert!(!keep_waiting(&mut rig, &holder, &wait, 2));
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing).len(), 1);
+    let shown = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
+    assert!(shown[0].message.contains("its only in-sync replica"));
+    assert!(shown[0].remedy.starts_with("To continue with older data"));
+    accept_shown_waits(&mut rig);
+    assert!(report(&mut rig, &holder, &wait));
+}
+
+#[test]
 fn a_wait_for_undecided_writes_ends_with_an_event_when_its_device_is_lost() {
     let (mut rig, holder) = with_holder();
     let wait = wait(WaitCause::UndecidedWrites);

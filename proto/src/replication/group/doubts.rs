@@ -1,7 +1,7 @@
-//! Members that may have lost acknowledged writes (rules FD3, FD4 and FD9): what the holder knows of their doubts, which
-//! members it compares, and when it tells a device that its doubts are settled.
+//! Members that may have lost acknowledged writes (rules FD3, FD4, FD9 and FD12): what the holder knows of their
+//! doubts, which members it compares, and when it tells a device that its doubts are settled.
 
-use super::{Group, Role, Slot, SlotMask};
+use super::{Group, Replica, Role, Slot, SlotMask};
 use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{CommitSeq, Version};
 use crate::planted::Planted;
@@ -24,6 +24,8 @@ pub(super) struct ReplicaDoubts {
     pub(super) is_reverted: bool,
     /// True if this joining replica has acknowledged writes that the group has lost. It gets no copies (rule FD9).
     pub(super) is_newer: bool,
+    /// The writes in doubt that this holder has acknowledged, and that no other in-sync member can have (rule FD12).
+    lost_writes: Vec<Doubt>,
 }
 
 /// Progress in settling the doubts that a device has reported.
@@ -55,6 +57,7 @@ impl ReplicaDoubts {
     /// Records that the replica is equal to the others.
     pub(super) fn settle(&mut self) {
         (self.is_reverted, self.needs_mark) = (false, false);
+        self.lost_writes.clear();
         if self.settlement == Settlement::Open {
             self.settlement = Settlement::Due;
         }
@@ -96,6 +99,12 @@ impl ReplicaDoubts {
     }
 }
 
+/// Iterates over the writes that only `replica` had, that it has lost, and that have not been overwritten since.
+fn lacking_writes(replica: &Replica) -> impl Iterator<Item = Doubt> {
+    let writes = replica.doubts.lost_writes.iter().copied();
+    writes.filter(move |write| replica.dirty.intersects_any(write.range, |_| true))
+}
+
 impl Group {
     /// Records the commit of the device in `slot` that the metadata servers knew of at the grant.
     pub(crate) fn set_known_commit(&mut self, slot: Slot, commit: CommitSeq) {
@@ -119,15 +128,37 @@ impl Group {
 
     /// Handles the doubts in a member's response to `Join`. Must run before the member counts for any read or quorum.
     pub(super) fn handle_doubts(&mut self, cx: &mut Context, slot: Slot, doubts: &Doubts) {
+        let is_only_member = self.phase.is_serving() && self.in_sync == SlotMask::one(slot);
         let own = &mut self.replicas[slot].doubts;
+        // The only member's earlier doubts must not count twice, or a power cut would need an operator (rule FD12):
+        //
+        // 1. A power cut tears `w`. The holder sends `w` again, and acknowledges it.
+        // 2. The power fails again before the doubt is settled.
+        // 3. The device reports that doubt beside a new one, and `w` seems to be lost.
+        let mut handled = match is_only_member {
+            true => own.reported.clone(),
+            false => Doubts::default(),
+        };
         if !own.take_response(doubts) {
             return;
         }
-        let is_reverted = doubts.has_lost_commits && !cx.has_bug(Planted::LostCommitsTrusted);
+        let is_new_mark = doubts.has_lost_commits && !handled.has_lost_commits;
+        let is_reverted = is_new_mark && !cx.has_bug(Planted::LostCommitsTrusted);
         if is_reverted && !std::mem::replace(&mut own.is_reverted, true) {
             self.member_lost_commits(cx, slot);
         }
-        doubts.writes.iter().for_each(|write| self.doubt_write(cx, slot, write));
+        for write in &doubts.writes {
+            // A device may merge the ranges of its doubts, so only the versions are compared.
+            if let Some(at) = handled.writes.iter().position(|it| it.version == write.version) {
+                handled.writes.swap_remove(at);
+            } else {
+                self.doubt_write(cx, slot, write);
+            }
+        }
+        if is_only_member {
+            // Doubts that have come back must be settled again, which happens when the member is logged as caught up.
+            self.log_behind(cx, slot);
+        }
         let compared = self.phase.comparison().map(|comparison| comparison.participants());
         if compared.is_some_and(|compared| compared.contains(slot)) {
             self.reconcile_lost(cx);
@@ -159,6 +190,9 @@ impl Group {
         if lacks && self.phase.is_serving() && !cx.has_bug(Planted::DoubtIgnored) {
             crate::coverage::hit("doubt-in-served-group");
             self.mark_dirty(slot, view, doubt.range);
+            if others.is_empty() {
+                self.replicas[slot].doubts.lost_writes.push(*doubt);
+            }
         }
         // The doubts are settled when the member is logged as caught up.
         self.log_behind(cx, slot);
@@ -195,6 +229,26 @@ impl Group {
             true => self.await_renewal(cx),
             false => cx.meta.needs_refresh = true,
         }
+    }
+
+    /// Returns the only in-sync member of a served group if it has lost acknowledged writes, and there is no rescue set
+    /// (rule FD12). Empty once an operator has accepted the loss, because the renewal is due then.
+    pub(super) fn only_member_with_loss(&self) -> SlotMask {
+        let is_only_copy = self.phase.is_serving() && self.in_sync.len() == 1 && self.config.rescue.is_empty();
+        if !is_only_copy || self.is_renewal_due || self.awaits_renewal {
+            return SlotMask::NONE;
+        }
+        let lacking = self.slots(|replica| replica.doubts.is_reverted || lacking_writes(replica).next().is_some());
+        lacking.and(self.in_sync)
+    }
+
+    /// Returns the writes that the only member has lost, oldest first. Empty if any block may be affected.
+    pub(super) fn writes_lost_by_only_member(&self) -> Vec<Doubt> {
+        let members = self.only_member_with_loss().minus(self.reverted());
+        let writes = members.iter().flat_map(|slot| lacking_writes(&self.replicas[slot]));
+        let mut writes: Vec<Doubt> = writes.collect();
+        writes.sort_by_key(|write| write.version);
+        writes
     }
 
     /// Returns the members to compare, out of the `present` ones (rule FD4). Those that have lost commits are left out

@@ -42,7 +42,7 @@ impl Group {
     fn find_wait(&self, cx: &Context) -> Option<(WaitCause, SlotMask)> {
         let for_lost_commits = match self.phase.is_complete() && !self.phase.is_serving() {
             true => self.awaited_for_lost_commits(cx),
-            false => SlotMask::NONE,
+            false => self.only_member_with_loss(),
         };
         let for_damage = match self.reads_blocked_by_damage().next() {
             Some(_) => {
@@ -87,6 +87,7 @@ impl Group {
             .filter(is_current)?;
         let mut writes = match (cause, self.phase.comparison()) {
             (WaitCause::UndecidedWrites, Some(comparison)) => comparison.undecided.list(),
+            (WaitCause::LostCommits, _) => self.writes_lost_by_only_member(),
             (WaitCause::DamagedBlocks, _) => {
                 let version = Version::ZERO;
                 let reads = self.reads_blocked_by_damage();
@@ -100,7 +101,7 @@ impl Group {
             number: self.wait.number,
             cause,
             awaited: self.devices_at(cx, awaited),
-            lost_commits: self.devices_at(cx, self.reverted()),
+            lost_commits: self.devices_at(cx, self.reverted().or(self.only_member_with_loss())),
             writes,
             blocks,
             waited,
@@ -116,9 +117,10 @@ impl Group {
     }
 
     /// Returns true if a wait has been ended, and the group has yet to eject the awaited member. The end counts only for
-    /// this generation, so the group would wait again after a renewal.
+    /// this generation, so the group would wait again after a renewal. Also true while the loss of the only member has
+    /// not been accepted, because a renewal would end that wait without a record (rule FD12).
     pub(crate) fn is_ending_wait(&self) -> bool {
-        !self.startup.given_up.and(self.in_sync).is_empty()
+        !self.startup.given_up.and(self.in_sync).is_empty() || !self.only_member_with_loss().is_empty()
     }
 
     /// Requests the renewal that this group needs after a wait, if any.
@@ -145,6 +147,10 @@ impl Group {
         match cause {
             WaitCause::DamagedBlocks => self.retry_reads(cx),
             WaitCause::NewerReplica => {}
+            // The next attachment takes the only member as it is, and has nothing cached of the lost writes.
+            WaitCause::LostCommits if self.phase.is_serving() => {
+                (self.is_renewal_due, cx.is_renewal_due) = (true, true);
+            }
             WaitCause::UndecidedWrites | WaitCause::LostCommits => {
                 self.startup.given_up = self.startup.given_up.or(awaited);
                 self.startup.may_have_dropped_own_writes |= self.next_seq > 1;

@@ -1,4 +1,5 @@
-//! One faulty disk, while another member is late (rules FD3 to FD9). The devices 0, 1 and 2 are a, b and c.
+//! One faulty disk, while another member is late (rules FD3 to FD9), or as the only member (rule FD12).
+//! The devices 0, 1 and 2 are a, b and c.
 
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use super::stories::{attached_with, is_served, range};
 use super::usual;
 use super::world::{Faults, World};
 use crate::block::Content;
+use crate::doubt::DoubtUpdate;
 use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer};
 use crate::message::Message;
 use crate::planted::{BUILT_IN, Planted};
@@ -547,4 +549,119 @@ fn read_of_a_damaged_block_fails_when_the_wait_is_ended() {
     world.run_until("the read has failed", |world| world.is_idle(0));
     assert!(read_ends(&mut world, 0, BLOCK), "the next read does not wait again");
     assert_eq!(world.results.get("damaged"), Some(&2));
+}
+
+/// Returns a world in which a is the only member, and has the blocks 0 to 7.
+fn single_replica() -> World {
+    let faults = Faults {
+        damage: true,
+        ..Faults::default()
+    };
+    let mut world = World::new(1, faults, usual());
+    (world.copies, world.meta.quorums.write_quorum) = (1, 1);
+    for config in &mut world.meta.configs {
+        config.in_sync.truncate(1);
+    }
+    let h = world.attach();
+    world.connect(h, A);
+    world.run_until("served", |world| is_served(world, h));
+    write(&mut world, h, 0, 8);
+    while world.deliver_any() {}
+    world
+}
+
+/// The only member acknowledges a write, crashes, and returns with that write in doubt.
+fn single_replica_with_corrupted_write() -> World {
+    let mut world = single_replica();
+    write(&mut world, 0, BLOCK, 1);
+    world.crash(A);
+    world.devices[A].corrupt_last_write();
+    come_back(&mut world, 0, A);
+    world
+}
+
+/// Waits until the first holder wants a renewal, and checks that its successor serves reads.
+fn check_served_after_renewal(world: &mut World) {
+    world.run_until("a renewal is wanted", |world| world.renewals > 0);
+    let h = world.renew(0);
+    world.connect(h, A);
+    assert!(read_ends(world, h, BLOCK));
+    assert_eq!(world.wait(h), None);
+    assert!(world.devices[A].doubts.is_empty());
+}
+
+#[test]
+fn only_member_that_has_lost_an_acknowledged_write_waits_for_an_operator() {
+    let mut world = single_replica_with_corrupted_write();
+    assert!(read_ends(&mut world, 0, 2));
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    let wait = world.run_until_wait(0);
+    assert!(wait.is_loss_of_only_member(), "{wait:?}");
+    assert_eq!(wait.awaited, [world.devices[A].id]);
+    assert_eq!((wait.blocks, wait.writes[0].range), (1, range(BLOCK, 1)));
+    assert_eq!(world.renewals, 0);
+    world.end_wait(0);
+    check_served_after_renewal(&mut world);
+}
+
+#[test]
+fn overwriting_the_lost_write_of_the_only_member_ends_the_wait() {
+    let mut world = single_replica_with_corrupted_write();
+    world.run_until_wait(0);
+    write(&mut world, 0, BLOCK, 1);
+    assert!(read_ends(&mut world, 0, BLOCK));
+    assert_eq!((world.wait(0), world.renewals), (None, 0));
+    world.history.check().unwrap();
+}
+
+#[test]
+fn only_member_that_has_lost_commits_is_not_read_until_the_loss_is_accepted_for_all_groups() {
+    let mut world = single_replica();
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    write(&mut world, 0, BLOCK, 1);
+    world.crash(A);
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    come_back(&mut world, 0, A);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    world.run_until("all wait", |world| world.status(0).iter().all(|it| it.wait.is_some()));
+    for (status, index) in world.status(0).into_iter().zip(0..) {
+        let wait = status.wait.unwrap();
+        assert!(wait.is_loss_of_only_member() && wait.writes.is_empty(), "{wait:?}");
+        assert_eq!(world.renewals, 0);
+        let (group, number) = (GroupIndex(index), wait.number);
+        world.tell(0, Event::WaitEnded { group, number });
+    }
+    check_served_after_renewal(&mut world);
+}
+
+/// Cuts the power of a while it stores a write of `block`, and starts it again.
+fn tear_write(world: &mut World, block: u32) {
+    assert!(world.submit(0, range(block, 1), true));
+    let [Message::Write(write)] = world.catch(0, [A], |message| matches!(message, Message::Write(_))) else {
+        unreachable!("only writes are caught")
+    };
+    world.devices[A].doubt(&write);
+    world.crash(A);
+    come_back(world, 0, A);
+}
+
+#[test]
+fn power_cuts_of_the_only_member_need_no_operator_even_if_settled_doubts_come_back() {
+    let is_settlement =
+        |message: &Message| matches!(message, Message::Join(join) if matches!(join.doubts, DoubtUpdate::Settle(_)));
+    for is_settlement_lost in [false, true] {
+        let mut world = single_replica();
+        tear_write(&mut world, BLOCK);
+        if is_settlement_lost {
+            let _lost = world.catch(0, [A], is_settlement);
+        }
+        world.run_until("written", |world| world.is_idle(0));
+        while world.deliver_any() {}
+        assert_eq!(world.devices[A].doubts.is_empty(), !is_settlement_lost);
+        tear_write(&mut world, 5);
+        assert!(read_ends(&mut world, 0, BLOCK), "{is_settlement_lost}");
+        assert_eq!((world.wait(0), world.renewals), (None, 0));
+        assert!(world.devices[A].doubts.is_empty());
+        world.history.check().unwrap();
+    }
 }

@@ -139,6 +139,9 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub const PROBE_SILENCE: Duration = Duration::from_secs(3);
 /// Maximum number of reads in flight per device, when reading a volume that another client has attached for writing.
 pub const PROBE_REQUESTS_MAX: u32 = 64;
+/// Time for which probes and snapshot reads wait for an ejected device that may have a damaged block, while the group's
+/// configuration stays the same (rule FD13). Long enough for a host to reboot.
+pub const DAMAGE_WAIT_MAX: Duration = Duration::from_secs(600);
 
 // A restarted device answers no seal for the duration of a read grant.
 const _: () = assert!(PROBE_SILENCE.as_millis() > 2 * cairn_proto::limits::READ_GRANT_MS as u128);

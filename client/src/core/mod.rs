@@ -6,10 +6,12 @@
 //! (lost metadata), `fencing` (selecting the guest that is served), `tasks` (snapshots of an attached volume), `waits`
 //! and `errors` (reports of stalled and failed guest I/O), `latency` (latency breakdown), `space` (full
 //! devices), [`window`] (sharing an export). `snapshot` reads snapshots and the origins of clones.
+//! `damage_waits` decides how long probes and snapshot reads wait for a damaged block.
 
 pub mod api;
 mod attachment;
 mod backoff;
+mod damage_waits;
 mod device;
 mod errors;
 mod fencing;

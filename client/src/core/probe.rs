@@ -16,6 +16,7 @@ use cairn_proto::replication::{BlockChange, OpError, OpToken, Operation, Outcome
 use cairn_proto::time::Time;
 
 use super::api::{DeviceEntry, HeldVolume};
+use super::damage_waits::DamageWaits;
 use super::limits::{PROBE_INTERVAL, PROBE_REQUESTS_MAX, PROBE_SILENCE};
 
 /// Request id reserved for the `Seal` message, which tells a restarted device the current writer's generation number so
@@ -58,6 +59,7 @@ pub(super) struct Probe {
     peers: BTreeMap<DeviceId, Peer>,
     /// Time of the next retry of failed steps.
     retry_at: Time,
+    damage_waits: DamageWaits,
     actions: VecDeque<ProbeAction>,
 }
 
@@ -76,6 +78,8 @@ struct ProbeRead {
     /// then. The read completes only after a later query shows that the volume's writer and replica set are unchanged,
     /// which proves that the data is current.
     complete: Option<u64>,
+    /// True if all members have responded, none can read some block, and an ejected device may have it (rule FD13).
+    is_blocked_by_damage: bool,
 }
 
 type Block = (BlockState, Option<Bytes>);
@@ -128,6 +132,7 @@ impl ProbeRead {
             blocks: Vec::new(),
             intact: Default::default(),
             complete: None,
+            is_blocked_by_damage: false,
         }
     }
 
@@ -178,9 +183,13 @@ impl ProbeRead {
     fn is_complete(&self, settings: &VolumeSettings, members: usize) -> bool {
         let count = |wanted| self.requests.values().filter(|state| **state == wanted).count();
         let certain = count(ReadState::Responded);
-        let is_readable = self.blocks.iter().all(|(_, content)| content.is_some());
         (members > 0 && certain + count(ReadState::InDoubt) == members)
-            || (certain >= settings.quorums.seal(members) && is_readable)
+            || (certain >= settings.quorums.seal(members) && self.is_readable())
+    }
+
+    /// Returns whether some device could read the newest version of each block.
+    fn is_readable(&self) -> bool {
+        self.blocks.iter().all(|(_, content)| content.is_some())
     }
 
     fn outcome(self) -> Result<Outcome, OpError> {
@@ -216,6 +225,7 @@ impl Probe {
             last_read: 0,
             peers: BTreeMap::new(),
             retry_at: Time::ZERO,
+            damage_waits: DamageWaits::default(),
             actions: VecDeque::new(),
         }
     }
@@ -401,6 +411,10 @@ impl Probe {
             self.actions.push_back(ProbeAction::Disconnect(device));
         }
         for read in self.reads.values_mut() {
+            // The holder may have repaired or overwritten the block since the members responded.
+            if std::mem::take(&mut read.is_blocked_by_damage) {
+                read.requests.clear();
+            }
             read.requests
                 .retain(|_, state| !matches!(state, ReadState::Refused | ReadState::Empty | ReadState::InDoubt));
         }
@@ -427,10 +441,8 @@ impl Probe {
             let range = read.operation.range();
             let group = self.settings.layout.group_of(range.chunk());
             // If a resize has added the group, it is still unknown here. The next retry fetches it.
-            let members = held
-                .groups
-                .get(usize::from(group.0))
-                .map_or(&[][..], |config| &config.in_sync);
+            let config = held.groups.get(usize::from(group.0));
+            let members = config.map_or(&[][..], |config| &config.in_sync);
             if read.complete.is_none() && read.is_unwritten(members.len()) {
                 let absent = (BlockState::ABSENT, Some(Bytes::new()));
                 read.blocks = vec![absent; range.count() as usize];
@@ -443,7 +455,9 @@ impl Probe {
                 read.complete = Some(self.queries_sent);
             }
             if read.complete.is_none() && read.is_complete(&self.settings, members.len()) {
-                read.complete = Some(self.queries_sent);
+                read.is_blocked_by_damage =
+                    !read.is_readable() && config.is_some_and(|it| self.damage_waits.should_wait(now, group, it));
+                read.complete = (!read.is_blocked_by_damage).then_some(self.queries_sent);
             }
             if read.complete.is_some() {
                 is_complete = true;

@@ -11,6 +11,7 @@ use cairn_proto::units::BlockRange;
 use proptest::prelude::*;
 
 use super::super::api::DeviceEntry;
+use super::super::limits::DAMAGE_WAIT_MAX;
 use super::*;
 
 const DEVICES: usize = 5;
@@ -58,6 +59,12 @@ struct World {
     /// What was acknowledged when each read was submitted.
     floors: BTreeMap<u64, u64>,
     reads: u64,
+    /// The ejected devices that the configuration lists.
+    stale: Vec<usize>,
+    /// The devices that can't read the block.
+    damaged: Vec<usize>,
+    /// Number of reads that have failed because of damage.
+    failures: u64,
 }
 
 fn id(device: usize) -> DeviceId {
@@ -100,6 +107,9 @@ impl World {
             begun: 0,
             floors: BTreeMap::new(),
             reads: 0,
+            stale: Vec::new(),
+            damaged: Vec::new(),
+            failures: 0,
         }
     }
 
@@ -177,6 +187,7 @@ impl World {
             groups: vec![GroupConfig {
                 epoch: Epoch(self.epoch),
                 in_sync: self.members.iter().copied().map(id).collect(),
+                stale: self.stale.iter().copied().map(id).collect(),
                 ..GroupConfig::default()
             }],
             devices: (0..DEVICES)
@@ -226,7 +237,10 @@ impl World {
             return Message::Failed(Failed::new(FailureKind::NotSealed, ""));
         }
         let state = BlockState {
-            content: Content::Zero,
+            content: match self.damaged.contains(&d) {
+                true => Content::Damaged,
+                false => Content::Zero,
+            },
             version: Version::from_bits(device.version),
         };
         Message::ReadAnswer(ReadResponse {
@@ -278,6 +292,10 @@ impl World {
                 }
                 ProbeAction::Done(op, result) => {
                     let floor = self.floors.remove(&op.0).expect("it is done once");
+                    if matches!(result, Err(OpError::Damaged)) && !self.damaged.is_empty() {
+                        self.failures += 1;
+                        continue;
+                    }
                     let Ok(Outcome::Read(read)) = result else {
                         panic!("{result:?}")
                     };
@@ -342,6 +360,59 @@ fn responses_after_read_completion_do_not_invalidate_it() {
         .handle_response(world.now, id(2), number, Message::ReadAnswer(answer));
     world.deliver(|_| true);
     assert!(world.floors.is_empty());
+}
+
+/// Lets a few retries run.
+fn retry(world: &mut World) {
+    for _ in 0..3 {
+        world.deliver(|_| true);
+        world.pass();
+    }
+    world.deliver(|_| true);
+}
+
+/// Returns a world in which a read waits, because only the ejected device 2 can read the block.
+fn with_read_of_damaged_block() -> World {
+    let mut world = World::new();
+    world.eject(2);
+    (world.stale, world.damaged) = (vec![2], vec![0, 1]);
+    world.read();
+    retry(&mut world);
+    assert_eq!(world.floors.len(), 1);
+    world
+}
+
+#[test]
+fn probe_of_a_damaged_block_waits_until_the_ejected_device_is_admitted_or_a_member_is_repaired() {
+    for is_admitted in [true, false] {
+        let mut world = with_read_of_damaged_block();
+        if is_admitted {
+            world.stale.clear();
+            world.admit(2);
+        } else {
+            world.damaged = vec![0];
+        }
+        retry(&mut world);
+        assert_eq!((world.floors.len(), world.failures), (0, 0), "{is_admitted}");
+    }
+}
+
+#[test]
+fn probe_of_a_damaged_block_fails_when_the_ejected_device_is_dropped_or_the_time_is_over() {
+    for is_dropped in [true, false] {
+        let mut world = with_read_of_damaged_block();
+        if is_dropped {
+            world.stale.clear();
+            world.epoch += 1;
+        } else {
+            world.now += DAMAGE_WAIT_MAX;
+        }
+        retry(&mut world);
+        assert_eq!(world.failures, 1, "{is_dropped}");
+        world.read();
+        world.deliver(|_| true);
+        assert_eq!(world.failures, 2, "the next read does not wait again");
+    }
 }
 
 proptest! {

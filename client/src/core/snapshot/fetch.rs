@@ -20,6 +20,7 @@ use super::blocks::{Block, Runs, between, push_run, split};
 use super::peer::{Link, Peer, PeerKey, SentRequest};
 use crate::core::api::{DeviceEntry, Source};
 use crate::core::backoff::Backoff;
+use crate::core::damage_waits::DamageWaits;
 use crate::core::device::envelope;
 use crate::core::limits::{CoreLimits, MOVER_PATIENCE, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT};
 
@@ -122,6 +123,8 @@ pub(super) struct Fetcher {
     sources: BTreeMap<SourceKey, (Source, usize)>,
     /// The snapshot fetches in progress. Each volume's limit on operations in flight bounds their number.
     fetches: BTreeMap<FetchId, Fetch>,
+    /// The waits of the snapshots in which a fetch has found a block damaged on all in-sync members.
+    damage_waits: BTreeMap<SourceKey, DamageWaits>,
     peers: BTreeMap<PeerKey, Peer>,
     last_number: u64,
     tick_at: Time,
@@ -135,6 +138,7 @@ impl Fetcher {
             limits: *limits,
             sources: BTreeMap::new(),
             fetches: BTreeMap::new(),
+            damage_waits: BTreeMap::new(),
             peers: BTreeMap::new(),
             last_number: 0,
             tick_at: Time::ZERO,
@@ -164,6 +168,7 @@ impl Fetcher {
         let is_last = *users == 0;
         if is_last {
             self.sources.remove(&key);
+            self.damage_waits.remove(&key);
             self.fetches.retain(|_, fetch| fetch.source != key);
         }
         let is_unused = |peer: &PeerKey| {
@@ -347,8 +352,16 @@ impl Fetcher {
             Verdict::Damaged => {
                 fetch.tried.push(key.device);
                 fetch.damaged.insert(key.device);
-                let members = self.sources[&fetch.source].0.members(fetch.range);
-                let is_lost = members.iter().all(|member| fetch.damaged.contains(member));
+                let (source, _) = &self.sources[&fetch.source];
+                let members = source.members(fetch.range);
+                let mut is_lost = members.iter().all(|member| fetch.damaged.contains(member));
+                // A list need not wait, because it may report the blocks as data. A fetch that waits is retried like
+                // one that all replicas have refused, which also refreshes the configuration.
+                if is_lost && matches!(fetch.kind, FetchKind::Blocks { .. }) {
+                    let group = source.group_of(fetch.range);
+                    let waits = self.damage_waits.entry(fetch.source).or_default();
+                    is_lost = !waits.should_wait(self.now, group, &source.groups[usize::from(group.0)]);
+                }
                 if is_lost {
                     push_run(&mut fetch.runs, fetch.range.count(), BlockChange::Data);
                 }

@@ -272,6 +272,42 @@ fn only_a_needed_block_that_all_members_have_damaged_fails_a_read() {
     assert_eq!(bench.shown(4, 1), Err(VolumeError::Damaged));
 }
 
+/// Returns a bench in which read 1 of a snapshot waits, because only the ejected device 3 can read block 4.
+fn with_read_of_damaged_block() -> Bench {
+    let mut bench = Bench::of_kind(snapshot());
+    for config in &mut bench.configs {
+        (config.in_sync, config.stale) = (vec![device(1), device(2)], vec![device(3)]);
+    }
+    for node in [1, 2] {
+        bench.node(node).images.0.get_mut(&(GOLDEN, 4)).unwrap().1 = DAMAGED;
+    }
+    bench.open_as(snapshot());
+    bench.read(1, 4 * BLOCK);
+    bench.pass(30 * SECOND);
+    assert!(bench.replies.is_empty());
+    assert_eq!(bench.shown(0, 4).unwrap(), [1, 2, 13, 0], "other blocks do not wait");
+    bench
+}
+
+#[test]
+fn snapshot_read_of_a_damaged_block_waits_until_the_ejected_device_is_admitted() {
+    let mut bench = with_read_of_damaged_block();
+    for config in &mut bench.configs {
+        config.in_sync.append(&mut config.stale);
+        config.epoch.0 += 1;
+    }
+    bench.pass(5 * SECOND);
+    assert!(matches!(&bench.replies[&OpId(1)], Ok(VolumeReply::Read(pieces)) if pieces[0][0] == 5));
+}
+
+#[test]
+fn snapshot_read_of_a_damaged_block_fails_if_the_ejected_device_stays_away() {
+    let mut bench = with_read_of_damaged_block();
+    bench.pass(limits::DAMAGE_WAIT_MAX);
+    assert!(matches!(bench.replies[&OpId(1)], Err(VolumeError::Damaged)));
+    assert_eq!(bench.shown(4, 1), Err(VolumeError::Damaged), "no second wait");
+}
+
 #[test]
 fn a_clone_shows_its_writes_over_its_origins_and_needs_meta_only_at_first() {
     let mut bench = Bench::of_kind(DiskKind::Clone);

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::capability::Capability;
 use cairn_proto::checksum::block_checksum;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadResponse, Seal};
@@ -154,7 +155,7 @@ impl ProbeRead {
                     if content.is_none() {
                         // The device verified the block, so it was corrupted in transit. That does not count as damage
                         // (rule 39).
-                        cairn_proto::coverage::hit("probe-corrupted-in-transit");
+                        coverage::hit(Mark::ProbeCorruptedInTransit);
                         self.requests.insert(device, ReadState::Refused);
                         return;
                     }

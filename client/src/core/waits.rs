@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::planted::Planted;
@@ -78,7 +79,7 @@ impl StallMonitor {
                     }),
             };
             if let Some(early) = early {
-                cairn_proto::coverage::hit_if(early.running_since.is_some(), "stall-outlasts-attach");
+                coverage::hit_if(early.running_since.is_some(), Mark::StallOutlastsAttach);
                 *since = early.since;
                 // The data path's entry comes first and wins, so that a waiting second guest does not prolong it.
                 self.early_stalls.entry(*id).or_insert(early);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use cairn_proto::block::Content;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::{BlockChange, OpError, Outcome};
@@ -209,7 +210,7 @@ impl Reader {
             }
             let is_missing = matches!(walk.chain.end, ChainEnd::Missing(_));
             let needs_origin = is_at_end && is_missing && !walk.needed(walk.range).is_empty();
-            cairn_proto::coverage::hit_if(needs_origin, "clone-waits-for-origin");
+            coverage::hit_if(needs_origin, Mark::CloneWaitsForOrigin);
             if walk.needs_key || needs_origin {
                 return self.results.push_back((walk.owner, WalkOutcome::NeedsSources));
             }

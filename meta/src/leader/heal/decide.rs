@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
@@ -762,7 +763,7 @@ fn renew_tasks(state: &State, view: &mut Observations, now: Time) {
         };
         let own = known.generation_floor.max(task.generation_seen.get() + 1);
         if known.generation.get() > own {
-            cairn_proto::coverage::hit("repair-task-renewed");
+            coverage::hit(Mark::RepairTaskRenewed);
             (task.generation_seen, task.released_at) = (known.generation, None);
         } else if known.generation.get() == own {
             let over = *task.released_at.get_or_insert(now);

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, Epoch, GroupId};
 use cairn_proto::time::Time;
 
@@ -146,7 +147,7 @@ pub(super) fn reinstatements(
             let to = spares.choose_uncached(&spares.vacancy(id, *from).for_late_replica(), may)?;
             Some((*from, to))
         });
-        cairn_proto::coverage::hit_if(chosen.is_some(), "late-replica-reinstated");
+        coverage::hit_if(chosen.is_some(), Mark::LateReplicaReinstated);
         let cause = "the volume has corrupt blocks, and the target device may have intact copies of them";
         commands.extend(chosen.map(|places| begin(load, id, group, places, cause)));
     }

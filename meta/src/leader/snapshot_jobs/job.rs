@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::tasks::{Step, TaskResponse};
 use cairn_proto::time::Time;
@@ -157,7 +158,7 @@ impl Job {
             // Do not start an attempt while a holder is dead. *Why:* 1. Attempts keep the repair workers of the other
             // volumes attached. 2. Their node has no slot for another worker. 3. The dead holder is never displaced.
             let is_dead = turn.observations.displaceable(*id, turn.state, turn.now).is_some();
-            cairn_proto::coverage::hit_if(is_dead, "snapshot-awaits-dead-holder");
+            coverage::hit_if(is_dead, Mark::SnapshotAwaitsDeadHolder);
             if is_dead || (volume.holder.is_none() && !volume.is_at_rest()) {
                 turn.observations.request_holder(*id, turn.now);
                 self.awaited = Some(*id);

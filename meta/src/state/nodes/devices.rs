@@ -1,6 +1,7 @@
 //! Registration of storage nodes and their devices, and the handling of device usage and health reports.
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::*;
 
 use crate::limits::{
@@ -144,7 +145,7 @@ impl State {
         let known_commit = known.map(|known| known.commit_seq.max(device.known_commit));
         // This may be a delayed message, so nothing changes until the device has marked its replicas and confirms.
         if !device.confirms_lost_writes && known_commit.is_some_and(|known| device.commit_seq < known) {
-            cairn_proto::coverage::hit("lost-writes-unconfirmed");
+            coverage::hit(Mark::LostWritesUnconfirmed);
             return Ok(true);
         }
         let forgot = device.confirms_lost_writes || known.is_some_and(|known| known.lost_writes);

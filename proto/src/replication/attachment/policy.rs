@@ -1,6 +1,7 @@
 //! Follows changes of the volume's number of replicas and write quorum while it is attached (rules RC1 to RC4).
 
 use super::{Coordinator, Timer};
+use crate::coverage::{self, Mark};
 use crate::ids::Revision;
 use crate::planted::Planted;
 use crate::replication::group::{Group, Step};
@@ -53,7 +54,7 @@ impl Coordinator {
             // A recovery keeps no announcement. The confirmation would then be refused forever, and its retries
             // would keep this holder from fetching the recovered configurations.
             let dropped = self.policy.unconfirmed.take_if(|_| is_recovered);
-            crate::coverage::hit_if(dropped.is_some(), "recovery-drops-confirmation");
+            coverage::hit_if(dropped.is_some(), Mark::RecoveryDropsConfirmation);
         }
     }
 

@@ -10,6 +10,7 @@ use super::context::Context;
 use super::members::MemberId;
 use super::requests::DeviceQuery;
 use super::{Coordinator, Timer};
+use crate::coverage::{self, Mark};
 use crate::ids::{ClusterIncarnation, CommitSeq, GroupIndex, Layer, TableNumber, TableRevision, Version};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Message, Viewed, Views};
@@ -246,7 +247,7 @@ impl Coordinator {
     /// Stops serving I/O until the client has re-attached the volume, because a metadata recovery produced snapshots or
     /// replica groups that don't match this client's state. Re-attaching compares the replicas again (rule 66).
     pub(super) fn leave_to_next_attachment(&mut self) {
-        crate::coverage::hit("recovery-forces-new-attachment");
+        coverage::hit(Mark::RecoveryForcesNewAttachment);
         for g in self.groups.keys() {
             self.groups[g].await_renewal(&mut self.cx);
         }
@@ -364,7 +365,7 @@ impl Coordinator {
             return;
         }
         if failure == ReadFailure::Lost {
-            crate::coverage::hit("table-may-arrive-late");
+            coverage::hit(Mark::TableMayArriveLate);
             viewing.stray_table = Some(number);
         }
         viewing.forget();

@@ -13,6 +13,7 @@ use super::replica::SkipReason;
 use super::undecided::UndecidedWrites;
 use super::{Group, GroupQuery, LostBlocks, Phase, Replica, Slot, SlotMask, Step};
 use crate::block::{BlockState, Content, Cursor};
+use crate::coverage::{self, Mark};
 use crate::doubt::Doubt;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Seq, Version};
@@ -106,7 +107,7 @@ impl Group {
             0 => Version::ZERO,
             _ => Version::OF_ORIGIN,
         };
-        crate::coverage::hit_if(floor != Version::ZERO, "clone-compared-above-origin");
+        coverage::hit_if(floor != Version::ZERO, Mark::CloneComparedAboveOrigin);
         let above = stable.min().unwrap_or_default();
         if self.stable == Version::ZERO {
             self.compared_above = above;
@@ -363,7 +364,7 @@ impl Group {
     /// Keeps guests going while the comparison of `participants` waits for missing members (rule FD5). Returns true if
     /// it has restarted the comparison, because one of them has arrived.
     fn continue_undecided(&mut self, cx: &mut Context, participants: SlotMask) -> bool {
-        crate::coverage::hit("waits-for-undecided-write");
+        coverage::hit(Mark::WaitsForUndecidedWrite);
         self.serve_early_from(cx, cx.now);
         let is_proposed = self.change.is_some_and(|change| change.step != Step::Planned);
         if !self.present().minus(participants).is_empty() && !is_proposed {

@@ -2,6 +2,7 @@
 //! doubts, which members it compares, and when it tells a device that its doubts are settled.
 
 use super::{Group, Replica, Role, Slot, SlotMask};
+use crate::coverage::{self, Mark};
 use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{CommitSeq, Version};
 use crate::planted::Planted;
@@ -188,7 +189,7 @@ impl Group {
             false => is_own || !others.is_empty(),
         };
         if lacks && self.phase.is_serving() && !cx.has_bug(Planted::DoubtIgnored) {
-            crate::coverage::hit("doubt-in-served-group");
+            coverage::hit(Mark::DoubtInServedGroup);
             self.mark_dirty(slot, view, doubt.range);
             if others.is_empty() {
                 self.replicas[slot].doubts.lost_writes.push(*doubt);
@@ -296,7 +297,7 @@ impl Group {
     /// Stops the resync of `target`, which has writes that the group has lost. Its device records that, so that a later
     /// holder does not skip the blocks below its watermark.
     pub(super) fn keep_newer_replica(&mut self, cx: &mut Context, target: Slot) {
-        crate::coverage::hit("newer-replica-kept");
+        coverage::hit(Mark::NewerReplicaKept);
         let replica = &mut self.replicas[target];
         (replica.doubts.is_newer, replica.doubts.needs_mark) = (true, true);
         replica.has_lost_commits = true;

@@ -19,6 +19,7 @@ use super::content::{MergedReads, NewestBlock, OldContent};
 use super::read::bad_blocks;
 use super::{Group, GroupQuery, Phase, Slot, SlotMask, Waiter};
 use crate::block::Content;
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::message::{Blocks, Message, Read, ReadResponse};
 use crate::planted::Planted;
@@ -423,7 +424,7 @@ impl Group {
         if lacks_room || self.next_seq > cx.limits.writes_max || !self.is_early(cx) {
             return self.defer_read(cx, read);
         }
-        crate::coverage::hit("early-read-writes-back");
+        coverage::hit(Mark::EarlyReadWritesBack);
         let origin_read = content
             .next_origin_range(cx)
             .map(|range| (self.read_origin(cx, range), range));

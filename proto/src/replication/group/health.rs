@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::compare::Comparison;
 use super::replica::{Health, RefusalStreak, SkipReason};
 use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask};
+use crate::coverage::{self, Mark};
 use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
@@ -196,7 +197,7 @@ impl Group {
                 all
             };
             let can_go_on = self.joined().and(moved).len() >= cx.settings.quorums.write(quorum_of.len());
-            crate::coverage::hit_if(!can_go_on, "move-keeps-old-member");
+            coverage::hit_if(!can_go_on, Mark::MoveKeepsOldMember);
             return Some((if can_go_on { moved } else { all }, joining));
         }
         if self.has_surplus(cx) && in_sync.iter().all(|slot| self.is_equal(cx, slot)) {

@@ -14,6 +14,7 @@ use super::write::block_of;
 use super::{Group, GroupQuery, LostBlocks, Slot, SlotMask};
 use crate::block::{BlockState, Content, Cursor};
 use crate::checksum::block_checksum;
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::{Layer, Version, VolumeId};
 use crate::limits::BLOCK_BYTES;
@@ -392,7 +393,7 @@ impl Group {
         let is_unreadable = is_lost || all.minus(state.damaged).is_empty() && state.queried.is_empty();
         state.is_blocked_by_damage = is_unreadable || !state.damaged.is_empty() && state.queried.is_empty();
         if is_lost && !away.minus(state.damaged).is_empty() || is_unreadable && !may_come.is_empty() {
-            crate::coverage::hit_if(!may_come.is_empty(), "damaged-read-waits");
+            coverage::hit_if(!may_come.is_empty(), Mark::DamagedReadWaits);
             // No event wakes the read when the member is given up on, so use a timer.
             self.io.reads_wait = true;
             self.schedule_health_check(cx);

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Group, GroupQuery, ReadFailure, Slot, SlotMask};
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::message::Message;
 use crate::planted::Planted;
@@ -76,7 +77,7 @@ impl Group {
         if self.startup.repairs.are_covered_by(members) || cx.has_bug(Planted::LateRepairIgnored) {
             return true;
         }
-        crate::coverage::hit("late-repair-blocks-comparison");
+        coverage::hit(Mark::LateRepairBlocksComparison);
         if !cx.is_meta_fresh() {
             // A new attachment needs meta. Meanwhile the missing member may return.
             cx.meta.needs_refresh = true;

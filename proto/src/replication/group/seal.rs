@@ -3,6 +3,7 @@
 
 use super::compare::Comparison;
 use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask, StartupState, Step};
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::Version;
 use crate::message::{Join, Joined, Message, ReplicaRole};
@@ -190,7 +191,7 @@ impl Group {
             return;
         }
         if !self.awaited_for_lost_commits(cx).is_empty() {
-            crate::coverage::hit("waits-for-lost-commits");
+            coverage::hit(Mark::WaitsForLostCommits);
             return self.schedule_health_check(cx);
         }
         let participants = self.members_to_compare(cx, present);
@@ -240,7 +241,7 @@ impl Group {
             self.change.is_none(),
             "a group is served before its configuration is known"
         );
-        crate::coverage::hit_if(!refilled.is_empty(), "reverted-member-refilled");
+        coverage::hit_if(!refilled.is_empty(), Mark::RevertedMemberRefilled);
         self.renew_after_dropped_writes(cx);
         self.startup = StartupState::default();
         self.phase = Phase::Serving;

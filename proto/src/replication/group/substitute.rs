@@ -18,6 +18,7 @@
 //!    (rule 47).
 
 use super::{Group, Phase, Role, Slot, SlotMask, Step};
+use crate::coverage::{self, Mark};
 use crate::planted::Planted;
 use crate::replication::api::Action;
 use crate::replication::attachment::context::Context;
@@ -89,7 +90,7 @@ impl Group {
     /// replacement device. They are ignored until the volume is attached again.
     pub(super) fn renew_if_returned(&mut self, cx: &mut Context) {
         if !self.returned(cx).is_empty() {
-            crate::coverage::hit("replaced-member-returns");
+            coverage::hit(Mark::ReplacedMemberReturns);
             cx.actions.push_back(Action::Renew);
         }
     }

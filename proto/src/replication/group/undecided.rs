@@ -14,6 +14,7 @@ use super::content::{MergedReads, OldContent};
 use super::copy::damage::blocks_of;
 use super::{Group, Slot, SlotMask, WriteState};
 use crate::block::{BlockState, Content};
+use crate::coverage::{self, Mark};
 use crate::doubt::Doubt;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::FRAME_BLOCKS_MAX;
@@ -277,7 +278,7 @@ impl Group {
             }
             if lacking.len() >= needed && previous.is_some_and(is_readable) {
                 // The write had no quorum, so nobody has read it or has been told that it is durable.
-                crate::coverage::hit("unacknowledged-damage-replaced");
+                coverage::hit(Mark::UnacknowledgedDamageReplaced);
                 for (_, response) in responses.iter_mut().filter(|(slot, _)| !lacking.contains(*slot)) {
                     response.blocks[i] = BlockState::ABSENT;
                 }

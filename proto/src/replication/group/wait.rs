@@ -2,6 +2,7 @@
 //! reports the wait. The metadata servers decide when it is over, and record that first.
 
 use super::{Group, Role, SlotMask};
+use crate::coverage::{self, Mark};
 use crate::doubt::Doubt;
 use crate::ids::Version;
 use crate::replication::attachment::context::Context;
@@ -142,7 +143,7 @@ impl Group {
             let replica = &mut self.replicas[slot];
             (replica.health.is_given_up, replica.doubts.is_newer) = (true, false);
         }
-        crate::coverage::hit("wait-ended");
+        coverage::hit(Mark::WaitEnded);
         self.has_dropped_writes |= cause != WaitCause::DamagedBlocks;
         match cause {
             WaitCause::DamagedBlocks => self.retry_reads(cx),

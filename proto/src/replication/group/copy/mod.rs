@@ -12,6 +12,7 @@ pub(super) mod resync;
 
 use crate::block::Content;
 use crate::buffer::concat;
+use crate::coverage::{self, Mark};
 use crate::doubt::Doubt;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
@@ -69,7 +70,7 @@ impl Group {
             && self.may_drain(cx)
             && self.can_end_drain(cx)
             && !self.may_be_repaired_soon(cx);
-        crate::coverage::hit_if(holds_back, "read-overtakes-paced-copies");
+        coverage::hit_if(holds_back, Mark::ReadOvertakesPacedCopies);
         let mut stalled = holds_back || is_blocked;
         for target in self.writers().iter() {
             let replica = &self.replicas[target];

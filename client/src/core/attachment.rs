@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, Generation, Revision, TableRevision};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{self, Coordinator, MetaQuery, MetaQueryResult, OpToken, Operation, Renewal};
@@ -501,6 +502,7 @@ impl ClientCore {
                 step: ClosingStep::FinishOperations,
             });
             if matches!(volume.phase, Phase::Attached(_)) {
+                coverage::hit_if(volume.layer.throttled_until().is_some(), Mark::LimitsWaived);
                 // Lift the rate limits and the window, or the remaining operations might not finish in time.
                 volume.layer.limit(self.now, Default::default());
                 volume.layer.waive_limits(self.now, Waiver::Free);

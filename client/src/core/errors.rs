@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{GuestName, VolumeId};
 use cairn_proto::planted::Planted;
@@ -164,6 +165,7 @@ impl ClientCore {
             if only.is_some_and(|id| id != it.report.id) {
                 continue;
             }
+            coverage::hit_if(it.report.count > 0, Mark::ErrorReportRepeated);
             if it.report.count == 0 {
                 monitor.last_number += 1;
                 it.report.number = monitor.last_number;

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, GroupIndex};
 use cairn_proto::message::{FailureKind, Joined, Message};
 use cairn_proto::replication::Event;
@@ -80,6 +81,7 @@ impl HeldResponses {
                 message: Message::Failed(failed),
                 ..
             } if failed.kind == FailureKind::NoReplica => {
+                coverage::hit(Mark::EmptyReplicaHeldBack);
                 // From now on the device is expected to recreate its replicas.
                 self.seen.retain(|(other, _)| *other != device);
                 true
@@ -87,7 +89,11 @@ impl HeldResponses {
             Event::Response {
                 message: Message::Joined(joined),
                 ..
-            } => (!self.seen.insert((device, joined.group)) && joined.created) || joined.doubts.has_lost_commits,
+            } => {
+                let is_recreated = !self.seen.insert((device, joined.group)) && joined.created;
+                coverage::hit_if(is_recreated, Mark::EmptyReplicaHeldBack);
+                is_recreated || joined.doubts.has_lost_commits
+            }
             _ => false,
         }
     }

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use cairn_proto::capability::Capability;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, Generation};
 use cairn_proto::keys::{Fingerprint, PublicKey, Roots};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -107,6 +108,10 @@ impl Attachment {
         // A check whether blocks are blank is the first step of a write, so it waits too.
         let is_write = !operation.is_read() || matches!(operation, Operation::Blank { .. });
         if self.capabilities.awaits_descriptor || (is_beyond && is_write) {
+            coverage::hit_if(
+                is_write && operation.range().chunk().0 >= self.capabilities.newest().chunks,
+                Mark::WriteAwaitsCapability,
+            );
             return self.capabilities.waiting.push((op, operation));
         }
         self.coordinator

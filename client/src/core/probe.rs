@@ -140,6 +140,7 @@ impl ProbeRead {
     /// Merges a device's response, keeping the newest version of each block.
     fn merge(&mut self, volume: VolumeId, device: DeviceId, received: &ReadResponse) {
         let range = self.operation.range();
+        coverage::hit_if(received.is_in_doubt, Mark::ProbeResponseInDoubt);
         let state = match received.is_in_doubt {
             true => ReadState::InDoubt,
             false => ReadState::Responded,
@@ -287,8 +288,10 @@ impl Probe {
             return;
         }
         if self.held.as_ref().is_none_or(|before| !is_same(before, &held)) {
+            coverage::hit_if(self.held.is_some() && !self.reads.is_empty(), Mark::ProbeStartsOver);
             self.restart_reads();
         }
+        coverage::hit_if(self.settings.quorums != held.quorums, Mark::ProbeAdoptsQuorum);
         self.settings.quorums = held.quorums;
         self.held = Some(held);
         let confirmed = |read: &ProbeRead| read.complete.is_some_and(|at| at < self.queries_sent);

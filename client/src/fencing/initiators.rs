@@ -8,6 +8,7 @@
 //! 4. A denial is confirmed only when the host has no session and no write in flight, and all former holders are
 //!    fenced.
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind, Ruling, Verdict};
 use cairn_proto::ids::GuestName;
 use cairn_proto::planted::Planted;
@@ -228,6 +229,7 @@ impl<T> Gate<T> {
     pub(super) fn initiator_left(&mut self, name: GuestName) {
         self.forget(name);
         if self.serves_initiators && self.sessions.values().all(|session| session.path.is_none()) {
+            coverage::hit(Mark::LastPathReleasesVolume);
             self.push_notice(LeaveNotice::new(GuestName::NONE, ClaimKind::Disconnect));
         }
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::ChunkIndex;
 use cairn_proto::units::BlockRange;
 use smallvec::SmallVec;
@@ -62,6 +63,7 @@ impl RangeLock {
             entry.blockers = entries.iter().filter(|earlier| earlier.conflicts(&entry)).count();
         }
         let free = entry.blockers == 0;
+        coverage::hit_if(!free, Mark::OverlapSerialised);
         entries.push(entry);
         free
     }

@@ -4,6 +4,7 @@
 //! never stuck. In any time `t`, at most a bucket's size, plus its rate times `t`, plus one operation pass.
 //! The only exception is a [`Waiver`], with which a job drains the queue (rule Q5).
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::planted::Planted;
 use cairn_proto::qos::{Rate, Rates};
 use cairn_proto::time::{Time, earliest};
@@ -144,6 +145,7 @@ impl VolumeLayer {
         let Some(throttle) = self.throttle.as_mut().filter(|_| !self.waiting.is_empty()) else {
             return has_bypassed;
         };
+        coverage::hit(Mark::LimitsWaived);
         match waiver {
             Waiver::Free => throttle.free_until = Some(now),
             Waiver::OnCredit => throttle.credit_until = Some(now),

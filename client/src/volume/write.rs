@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cairn_proto::block::Content;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::range_checksums;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_DATA_BYTES_MAX};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{OpError, Operation, ReadOutcome};
@@ -84,6 +85,7 @@ impl VolumeLayer {
             for follower in &followers {
                 self.pieces[follower.0].is_follower = true;
             }
+            coverage::hit_if(!followers.is_empty(), Mark::WritesCombined);
             self.partial_mut(key).followers = followers;
         }
         self.read_partial_blocks(key);

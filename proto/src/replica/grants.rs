@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::coverage::{self, Mark};
 use crate::ids::{Generation, VolumeId};
 use crate::message::Holder;
 use crate::time::Time;
@@ -49,6 +50,7 @@ impl ReadGrants {
     pub fn blocks_until(&self, now: Time, holder: Holder) -> Option<Time> {
         let grant = self.volumes.get(&holder.volume)?;
         let lower = grant.to.is_none_or(|to| to < holder.generation);
+        coverage::hit_if(grant.to.is_none() && grant.until > now, Mark::SealAwaitsUnknownGrant);
         (lower && !grant.released && grant.until > now).then_some(grant.until)
     }
 

@@ -2,6 +2,7 @@
 //! raise the revision; changes made by a holder keep it.
 
 use super::{Span, View, ViewTable, Visibility, position};
+use crate::coverage::{self, Mark};
 use crate::ids::{Layer, TableRevision, Version};
 use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 
@@ -89,6 +90,10 @@ impl ViewTable {
         while let Some(view) = next {
             next = draft.remove_if_unused(view);
         }
+        coverage::hit_if(
+            draft.views.iter().any(|view| view.layer == snapshot),
+            Mark::DeletedSnapshotHidden,
+        );
         self.revise(draft)
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cairn_proto::capability::{Capability, Rights};
 use cairn_proto::card::DeviceCard;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{Generation, Layer};
 use cairn_proto::keys::{RevokedKeys, Roots};
 use cairn_proto::message::{Failed, FailureKind};
@@ -50,6 +51,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             (None, Rights::Read) => Some(Access::Probe),
             (Some(other), _) => other.is_node.then_some(Access::Read),
         };
+        coverage::hit_if(access == Some(Access::Read), Mark::NodeMayOnlyRead);
         let Some(access) = access.filter(|access| *access >= needed) else {
             return Err(unauthorized(
                 "the access token was issued to another client: reattach the volume",

@@ -1,6 +1,7 @@
 //! Keeps clients from trusting a replica that may have lost writes (rules FD1 to FD3 and FD10), and takes the device's
 //! part in the check of its commits by the metadata servers.
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::doubt::{Doubt, DoubtUpdate};
 use cairn_proto::ids::{CommitSeq, GroupId, Version};
 use cairn_proto::signed::OriginUse;
@@ -73,9 +74,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             DoubtUpdate::Keep => None,
             DoubtUpdate::Check(known) => {
                 let since = self.store.commit_check().unverified_since?;
+                coverage::hit_if(since < known, Mark::HolderMarksReplica);
                 (since < known).then_some(DoubtChange::Mark(group))
             }
-            DoubtUpdate::LostCommits => Some(DoubtChange::Mark(group)),
+            DoubtUpdate::LostCommits => {
+                coverage::hit(Mark::HolderMarksReplica);
+                Some(DoubtChange::Mark(group))
+            }
             DoubtUpdate::Settle(recorded_at) => {
                 let is_current = self.store.doubts(group).recorded_at == recorded_at;
                 is_current.then_some(DoubtChange::Settle(group, recorded_at))

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cairn_proto::capability::Capability;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::{ClusterIncarnation, Correlation, GroupId, VolumeId};
 use cairn_proto::incarnation::{INCARNATION_CARD_BYTES_MAX, IncarnationCard};
@@ -97,6 +98,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             || is_changing
             || self.tables.are_changing()
         {
+            coverage::hit_if(self.incarnation() == incarnation, Mark::ReportAwaitsIncarnation);
             return None;
         }
         let mut volumes = BTreeMap::new();
@@ -211,6 +213,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Handles `card`, a signed counter of metadata disaster recoveries sent by a client: adopts it if it is higher
     /// than the known one, and closes the connection if it is forged.
     pub(super) fn handle_client_card(&mut self, conn: ConnId, card: IncarnationCard) {
+        coverage::hit_if(card.incarnation() > self.incarnation(), Mark::DeviceLearnsIncarnation);
         self.note_peer_incarnation(conn, card.incarnation());
         if !self.adopt_card(card) {
             self.close(conn, CloseReason::Unexpected("a forged proof of a metadata recovery"));

@@ -1,6 +1,7 @@
 //! Handles the store's replies, and turns them into responses to clients.
 
 use cairn_api::load::micros;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::message::{Collected, Durable, Empty, Failed, FailureKind, Holder, Message, ReadResponse};
 use cairn_proto::replica::Refusal;
@@ -175,6 +176,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 }
 
 pub(super) fn failed(error: StoreError) -> Failed {
+    coverage::hit_if(matches!(error, StoreError::NoReplica), Mark::RequestWithoutReplica);
     let (kind, hint) = match error {
         StoreError::Opening => (FailureKind::Starting, "retry shortly"),
         StoreError::NoReplica => (FailureKind::NoReplica, "the device must first be added to the group"),

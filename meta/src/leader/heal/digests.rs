@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{ClientId, Epoch, GroupId, Revision, VolumeId};
 use cairn_proto::time::Time;
 
@@ -134,6 +135,10 @@ impl Observations {
     pub(super) fn recheck_mark(&mut self, id: VolumeId, state: &State) {
         let healthy = self.attachments.get(&id).and_then(|known| known.healthy.as_ref());
         if healthy.is_some_and(|healthy| !healthy.is_current(id, state)) {
+            coverage::hit_if(
+                healthy.is_some_and(|healthy| healthy.mark.is_some()),
+                Mark::ReportExcludedFromDigest,
+            );
             self.unmark(id);
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use cairn_api::held::digest;
 use cairn_api::internal::{HeldChanges, HeldVolume};
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{Generation, NodeId, VolumeId};
 use cairn_proto::message::Holder;
 use cairn_proto::planted::Planted;
@@ -88,6 +89,7 @@ impl Observations {
         }
         list.last_seen = now;
         if list.digest != changes.digest && !self.planted.is(Planted::DigestUnchecked) {
+            coverage::hit(Mark::NodeDigestDiffers);
             list.mismatch_at = Some(now);
         }
         list.digest

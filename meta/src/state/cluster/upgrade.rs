@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{ClientId, NodeId, VolumeId};
 use cairn_proto::level::Level;
 
@@ -216,6 +217,7 @@ impl State {
         command
             .joining_level()
             .map_or(Ok(()), |level| self.check_program(level))
+            .inspect_err(|_| coverage::hit(Mark::OldProgramRefused))
     }
 
     /// Stops the timer of an upgrade if the successful `command` has admitted a program of the old level.
@@ -340,7 +342,8 @@ impl State {
     /// Raises the cluster to `level`, subject to rule U2. Returns the recovered volumes that have waited for it.
     pub(in crate::state) fn enter_level(&mut self, time_ms: u64, level: Level) -> Result<Vec<VolumeId>, Refusal> {
         self.check_program(level)?;
-        self.check_ready()?;
+        self.check_ready()
+            .inspect_err(|_| coverage::hit(Mark::LevelNotRaised))?;
         self.await_restart(self.upgrade.reserved.keys().next().copied())?;
         (self.feature_level, self.upgrade.ready_ms) = (level, None);
         self.log_event(Event::new(time_ms, EventDetails::UpgradeFinished { level }));

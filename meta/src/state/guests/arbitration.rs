@@ -1,6 +1,7 @@
 //! Protects a living guest from a new one (D10), lets the target of a live migration follow its source (D11), and keeps
 //! a shared volume on one export (D12). These rules apply in addition to D1 to D8.
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{Generation, GuestName, GuestTurn, VolumeId};
 
@@ -141,6 +142,7 @@ impl Guests {
             return None;
         }
         let verdict = self.protect(liveness)?;
+        coverage::hit(Mark::LivingGuestProtected);
         if let Verdict::Busy(owner) = &verdict {
             // Without this entry: (1) A VM is refused, and keeps running. (2) The owner writes, and shuts down. (3) The
             // refused VM reconnects, and writes what follows from its old state.

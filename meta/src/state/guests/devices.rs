@@ -3,6 +3,7 @@
 //! operator may evict any guest.
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind, Verdict};
 use cairn_proto::ids::GuestTurn;
 
@@ -84,8 +85,10 @@ impl Guests {
             && let Some(follower) = self.record_lost(claim.guest.name, LastClaim::of(claim), &description, time_ms)
         {
             (follower.follows, follower.family) = (true, family);
+            coverage::hit(Mark::DeviceFollowsGuest);
             return Verdict::Following;
         }
+        coverage::hit(Mark::NewDeviceRefused);
         Verdict::Busy(description)
     }
 }

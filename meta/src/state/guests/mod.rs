@@ -8,6 +8,7 @@ mod tests;
 
 use cairn_api::Code;
 use cairn_proto::codec::DecodeError;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{
     ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition, VolumeId,
@@ -221,12 +222,14 @@ impl Guests {
             loser.is_side_reader = loser.is_reader_of(claim);
             loser.last = last;
             if !loser.is_side_reader && loser.quiet_turn != Some(self.turn) {
+                coverage::hit(Mark::LostGuestRejected);
                 return Verdict::Lost(loser.describe(time_ms));
             }
         }
 
         if self.is_migrated(claim) {
             if claim.rings != self.handover {
+                coverage::hit(Mark::MigrationWithoutHandover);
                 return self.refuse_migrated(time_ms, claim);
             }
         } else if self.reads_alongside(claim) {
@@ -267,7 +270,8 @@ impl Guests {
             self.is_displaced = false;
         }
         if claim.kind != ClaimKind::Handover {
-            self.guest.take_if(|owner| is_leaving(owner));
+            let left = self.guest.take_if(|owner| is_leaving(owner));
+            coverage::hit_if(left.is_some(), Mark::DisconnectClearsName);
             self.lost
                 .retain(|loser| loser.name != name || !loser.last.is_ended_by(claim));
         }

@@ -25,6 +25,7 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{ClientId, Generation, GuestTurn, Layer, TableRevision, Version, VolumeId};
 use cairn_proto::signed::{OriginUse, TableProof};
 use cairn_proto::tasks::{CloneOrigin, VolumeViews};
@@ -363,6 +364,7 @@ impl Volume {
         if self.holder.is_some() && self.generation == generation {
             return Ok(());
         }
+        coverage::hit(Mark::StepOutlastsGrant);
         let message = format!(
             "attachment generation {generation} of volume `{}` is stale: reattach the volume",
             self.name
@@ -371,6 +373,7 @@ impl Volume {
     }
 
     fn not_at_rest(&self) -> Refusal {
+        coverage::hit(Mark::StepOutlastsGrant);
         Refusal::new(
             Code::Busy,
             format!(

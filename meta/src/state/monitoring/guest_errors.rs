@@ -7,6 +7,7 @@
 //! 3. Nothing reports the error again, and the cluster counts as healthy.
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind};
 use cairn_proto::ids::{ClientId, GuestName, VolumeId};
 
@@ -255,6 +256,7 @@ impl State {
 
     fn retain_errors(&mut self, id: VolumeId, keep: impl Fn(&GuestError) -> bool) {
         let mut errors = self.guest_errors.by_volume.remove(&id).unwrap_or_default();
+        coverage::hit_if(!errors.iter().all(&keep), Mark::GuestErrorsEnded);
         errors.retain(keep);
         if !errors.is_empty() {
             self.guest_errors.by_volume.insert(id, errors);

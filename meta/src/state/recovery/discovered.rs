@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::*;
 use cairn_proto::level::Level;
@@ -172,6 +173,7 @@ impl DiscoveredVolume {
             return None;
         }
         self.deferred.take_if(|known| known.order_key() <= order);
+        coverage::hit_if(self.record.is_some(), Mark::NewerDescriptorTaken);
         self.described_by = order.0;
         // A descriptor contains no attributes, so keep those from the backup.
         let attributes = self
@@ -185,6 +187,10 @@ impl DiscoveredVolume {
     pub(super) fn merge_config(&mut self, index: GroupIndex, config: &GroupConfig) -> &mut DiscoveredGroup {
         let group = self.groups.entry(index).or_default();
         group.epoch = group.epoch.max(config.epoch);
+        coverage::hit_if(
+            config.order_key() < group.config.order_key(),
+            Mark::OlderConfigurationIgnored,
+        );
         if config.order_key() > group.config.order_key() {
             group.config = config.clone();
         }
@@ -217,6 +223,7 @@ impl DiscoveredVolume {
             true => config.in_sync.iter().chain(&config.rescue).all(shows),
             false => showing >= volume.quorums().seal(config.in_sync.len()),
         };
+        coverage::hit_if(showing > 0 && !is_complete, Mark::TooFewReplicasReported);
         // A member drops its replica only when a later configuration excludes it, so a dropped replica means that this
         // one is outdated.
         let has_dropped = |device: &DeviceId| self.sealed_on.contains(device) && !copies.contains_key(device);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::*;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::planted::Planted;
@@ -111,6 +112,7 @@ impl State {
             .filter_map(|found| found.holder.as_ref())
             .any(|it| !it.repair_worker && it.process.level == self.feature_level);
         if let Some(level) = self.level_to_regain().filter(|_| !has_old_holder) {
+            coverage::hit(Mark::RecoveryRegainsLevel);
             // If a process lacks the level, the leader raises it later, and reports a problem until then.
             let _ = self.enter_level(time_ms, level);
         }
@@ -255,6 +257,7 @@ impl State {
     /// again later.
     fn declare_lost(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
         for id in devices {
+            coverage::hit(Mark::AwaitedDeviceDeclaredLost);
             self.recovery.lost.insert(id);
             let device = self.devices.get_or_insert_with(id, placeholder_device);
             (device.state, device.problem) = (
@@ -415,6 +418,7 @@ impl State {
         if self.planted.is(Planted::LossesNotReported) {
             volume.losses = Losses::NONE;
         }
+        coverage::hit_if(volume.losses.any(), Mark::ProtectionLost);
         let locks = std::mem::take(&mut volume.history.described_locks);
         self.restore_history(time_ms, id, &mut volume, found.history);
         if volume.trash.is_none() {

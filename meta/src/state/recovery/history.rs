@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::tasks::CloneOrigin;
@@ -52,6 +53,7 @@ impl DiscoveredHistory {
         let age = |generation: Generation, table: &ViewTable| (generation, table.revision(), table.head());
         self.last_number = self.last_number.max(shown.table.head());
         if age(shown.stamp.generation, &shown.table) > age(self.generation, &self.table) {
+            coverage::hit_if(!self.table.is_first(), Mark::NewerTableTaken);
             (self.generation, self.table) = (shown.stamp.generation, shown.table.clone());
         }
     }

@@ -30,6 +30,7 @@ mod unknown;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::*;
 use cairn_proto::keys::{Fingerprint, PublicKey};
 use cairn_proto::level::Level;
@@ -334,6 +335,7 @@ impl State {
     /// Builds the error for a request on a volume that is not in service. A client that receives `volume-not-found`
     /// fails its VM's I/O for good, so that code is used only if the volume certainly does not exist.
     pub(super) fn not_served(&self, selector: &VolumeRef) -> Refusal {
+        coverage::hit_if(self.is_recovering(), Mark::RefusedDuringRecovery);
         let may_exist = match selector {
             VolumeRef::Id(id) => self.is_undecided(*id),
             VolumeRef::Name(name) => self.lookup().discovered_by_name.of(name).next().is_some(),

@@ -10,6 +10,7 @@
 //! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. The holder
 //! protects it only while it is joining, and healing or a lowering would otherwise drop it.
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::{DeviceId, Generation, GroupId, Version, VolumeId};
 use cairn_proto::replication::WAIT_WRITES_MAX;
@@ -220,6 +221,7 @@ impl State {
                 generation: end.generation,
                 error: String::new(),
             };
+            coverage::hit(Mark::DiscardedWritesRecorded);
             late.checks.insert((*device, end.group), check);
         }
     }

@@ -1,5 +1,6 @@
 //! Decides the claims and attachments of a volume that has initiators (rules NV2 and NV4).
 
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind, Guest, Ruling, Verdict};
 use cairn_proto::ids::{Generation, GuestName, VolumeId};
 
@@ -162,6 +163,7 @@ impl State {
     fn note_serving(&mut self, time_ms: u64, id: VolumeId, export: String, is_new_run: bool) {
         let target = self.targets.by_volume.get_mut(&id).expect("a grant needs an initiator");
         let previous = std::mem::replace(&mut target.served_by, export.clone());
+        coverage::hit_if(is_new_run && previous == export, Mark::RestartedExportStays);
         if is_new_run || previous != export {
             target.served_since_ms = time_ms;
         }

@@ -11,6 +11,7 @@ pub mod trash;
 
 use cairn_api::Code;
 use cairn_proto::checksum::ChecksumAlgorithm;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::*;
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::{REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX};
@@ -319,6 +320,7 @@ impl State {
         self.check_target_attach(by, command)?;
         let (id, volume) = self.find_mut(&command.volume)?;
         if command.after.is_some_and(|after| after != volume.generation) {
+            coverage::hit(Mark::AttachAfterOtherGeneration);
             return Err(Refusal::new(
                 Code::StaleGeneration,
                 format!(
@@ -365,8 +367,13 @@ impl State {
             })?;
         volume.guests.is_displaced |= command.repair_worker && volume.is_guest_held();
         volume.guests.is_displaced &= command.turn.is_none();
+        coverage::hit_if(
+            command.repair_worker && volume.guests.named().is_some(),
+            Mark::RepairKeepsGuest,
+        );
         // A holder that renews its attachment still serves the evicted guest, so the eviction must stay pending.
         let is_renewal = command.turn.is_none() && volume.generation_held_by(command.client, by).is_some();
+        coverage::hit_if(is_renewal, Mark::GenerationRenewed);
         let evicted = volume.history.evicted.filter(|_| volume.is_evicted() && is_renewal);
         (volume.generation, volume.unclaimed) = (generation, false);
         (volume.replicas_equal, volume.holder_revoked) = (false, false);

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use super::{Coordinator, Timer};
+use crate::coverage::{self, Mark};
 use crate::ids::{GroupIndex, Layer, Seq, Version};
 use crate::planted::Planted;
 use crate::replication::api::{Action, Outcome};
@@ -225,7 +226,10 @@ impl Coordinator {
                 let group = self.unready_group(attempt.cut);
                 self.abort_attempt(attempt.number, Reply::Aborted { group });
             }
-            Stage::Ready => self.cx.schedule_view_check(),
+            Stage::Ready => {
+                coverage::hit(Mark::ReadyAttemptOverdue);
+                self.cx.schedule_view_check();
+            }
         }
     }
 

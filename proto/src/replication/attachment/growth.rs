@@ -5,6 +5,7 @@
 //! from the devices would look for the added group too. Operations are passed only to open groups.
 
 use super::Coordinator;
+use crate::coverage::{self, Mark};
 use crate::ids::{GroupIndex, Seq};
 use crate::limits::GROUPS_PER_VOLUME_MAX;
 use crate::planted::Planted;
@@ -65,6 +66,7 @@ impl Coordinator {
             }
             group.join_sealed_members(&mut self.cx);
             self.groups.push(group);
+            coverage::hit(Mark::AddedGroupAdopted);
             self.cx.arm_health();
         }
     }

@@ -13,6 +13,7 @@ use super::views::ViewSync;
 use super::{Coordinator, Timer};
 use crate::capability::Capability;
 use crate::card::DeviceCard;
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::{CommitSeq, DeviceId, GroupIndex};
 use crate::message::{Confirm, Failed, Message, Seal};
@@ -215,6 +216,7 @@ impl Member {
         let is_repeated = std::mem::take(&mut self.may_repeat_hello) && self.recovered == Some(recovered);
         self.recovered = Some(recovered);
         if has < expected && !is_repeated {
+            coverage::hit(Mark::HolderSeesLostCommits);
             self.commit = commit;
             return Some(expected);
         }

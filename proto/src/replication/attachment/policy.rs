@@ -127,8 +127,10 @@ impl Coordinator {
         let has_descriptor = self.descriptor().is_some_and(|it| it.revision() >= revision);
         // Rule RC4.
         let is_described = has_descriptor && self.groups.values().all(|group| group.is_described(cx));
+        coverage::hit_if(!is_described, Mark::ConfirmationAwaitsDescriptor);
         // Rule RC3.
         let has_writes = self.groups.values().all(|group| group.has_writes_on_quorum(cx));
+        coverage::hit_if(is_described && !has_writes, Mark::ConfirmationAwaitsWrites);
         if (is_described || cx.has_bug(Planted::ConfirmedUndescribed))
             && (has_writes || cx.has_bug(Planted::ConfirmedUncopied))
         {

@@ -436,6 +436,7 @@ impl Coordinator {
         let table = &self.cx.views.table;
         let is_tidy = || self.groups.values().all(|group| group.is_cleaned_up(&self.cx));
         if self.cx.views.closes_spans || (table.can_close_spans() && is_tidy()) {
+            coverage::hit(Mark::DeadSpansClosing);
             self.cx.views.closes_spans = true;
             return Some(Amendment::CloseSpans(table.revision()));
         }

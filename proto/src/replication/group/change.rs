@@ -11,6 +11,7 @@
 //!    until the outcome is known. That is safe: meta recognises a duplicate by its epoch, generation and member sets.
 
 use super::{Group, Phase, ReadFailure, Replica, Role, Slot, SlotMask, WriteState};
+use crate::coverage::{self, Mark};
 use crate::ids::DeviceId;
 use crate::planted::Planted;
 use crate::replication::api::{ChangeOutcome, ConfigChange, Notice, RequestId};
@@ -147,7 +148,9 @@ impl Group {
             let has_writes = acknowledged.all(|write| change.in_sync.minus(write.pending).len() >= needed);
             return has_writes && (stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync));
         }
-        self.has_acknowledged_writes(change.in_sync, needed)
+        let has_writes = self.has_acknowledged_writes(change.in_sync, needed);
+        coverage::hit_if(!has_writes, Mark::ChangeAwaitsWrites);
+        has_writes
     }
 
     /// Returns true if every acknowledged write is known to be durable on `needed` of `members` (rule 19). Valid only
@@ -181,6 +184,7 @@ impl Group {
         if self.are_remaining_alive(cx, change) {
             return;
         }
+        coverage::hit(Mark::EjectionAwaitsResponses);
         for slot in change.in_sync.iter() {
             let m = self.replicas[slot].member;
             let member = &cx.members[m];
@@ -406,6 +410,7 @@ impl Group {
     fn remove_member(&mut self, cx: &mut Context, slot: Slot) {
         self.abandon_fetches_from(slot);
         for query in cx.requests.forget_member(self.index, slot) {
+            coverage::hit(Mark::RequestsOfLeaverForgotten);
             self.request_lost(cx, slot, query, ReadFailure::Lost);
         }
         for write in self.io.writes.values_mut() {

@@ -222,6 +222,7 @@ impl Group {
             self.replicas[slot].skipped = None;
         }
         for slot in slots.iter() {
+            coverage::hit(Mark::MemberSkipped);
             self.skip(cx, slot, why);
         }
         self.reconcile_lost(cx);
@@ -415,9 +416,11 @@ impl Group {
         for (slot, state) in participants.iter().zip(states) {
             // A lost block's version is copied too, so that it stays lost whichever members remain (rule 37).
             if !(is_undecided || is_base(state) || (is_lost && state.version == base)) {
+                coverage::hit_if(layer != cx.head(), Mark::SnapshotBlockDiffers);
                 self.replicas[slot].dirty.insert(layer, range);
             }
             if is_damaged(state) {
+                coverage::hit_if(!is_lost, Mark::DamagedMemberGetsCopy);
                 self.report_damaged_range(cx, slot, &[(layer, range)]);
             }
         }

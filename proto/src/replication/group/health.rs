@@ -60,6 +60,11 @@ impl Group {
             health.note(cx.now, troubled, cx.limits.healthy_after);
             health.refusals.take_if(|_| !refuses);
         }
+        let is_sealing = matches!(self.phase, Phase::Sealing);
+        coverage::hit_if(
+            is_sealing && self.in_sync.iter().any(|slot| self.is_due_for_ejection(cx, slot)),
+            Mark::EjectionAwaitsSeals,
+        );
         self.reconsider(cx);
         match self.phase {
             // A device may by now be healthy enough to replace a missing member.
@@ -200,6 +205,8 @@ impl Group {
             coverage::hit_if(!can_go_on, Mark::MoveKeepsOldMember);
             return Some((if can_go_on { moved } else { all }, joining));
         }
+        let is_filling = |slot: Slot| self.replicas[slot].joined && !self.replicas[slot].is_complete();
+        coverage::hit_if(joining.iter().any(is_filling), Mark::AdmissionAwaitsCopies);
         if self.has_surplus(cx) && in_sync.iter().all(|slot| self.is_equal(cx, slot)) {
             return Some((in_sync.minus(self.surplus(cx)), joining));
         }
@@ -276,6 +283,8 @@ impl Group {
         for (_, slot) in troubled {
             if left.len() > cx.settings.quorums.in_sync_min() {
                 left.remove(slot);
+            } else {
+                coverage::hit(Mark::EjectionWouldLeaveTooFew);
             }
         }
         let there = self.joined().and(left);

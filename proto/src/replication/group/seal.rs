@@ -147,6 +147,7 @@ impl Group {
             let sealed = |slot: &Slot| cx.members[self.replicas[*slot].member].sealed;
             let sealed = self.in_sync.iter().filter(sealed).count();
             let complete = sealed >= cx.settings.quorums.seal(self.in_sync.len());
+            coverage::hit_if(sealed > 0 && !complete, Mark::TooFewSealed);
             self.phase = if complete { Phase::Waiting } else { Phase::Sealing };
             if complete {
                 self.start_compare_if_ready(cx);

@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use super::{Group, GroupQuery, Slot, SlotMask};
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::message::{Blocks, Message, Read};
+use crate::planted::BUILT_IN;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::{LatencyEstimate, Member};
 use crate::replication::attachment::read_load::{ReadTicket, is_long};
@@ -22,9 +24,15 @@ impl Group {
     pub(super) fn best_reader(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let member = |slot: Slot| &cx.members[self.member_at(slot)];
         if !is_long(range.count()) {
-            return candidates
+            let best = candidates
                 .iter()
                 .min_by_key(|slot| (member(*slot).reads.expected_wait_ns(), *slot));
+            let is_idle = |slot: Slot| member(slot).reads.is_idle();
+            coverage::hit_if(
+                BUILT_IN && best.is_some_and(is_idle) && !candidates.iter().all(is_idle),
+                Mark::ReadAvoidsBusyMember,
+            );
+            return best;
         }
         let expected_ns = |slot: Slot| member(slot).latency.expected_ns();
         let fastest = candidates.iter().min_by_key(|slot| (expected_ns(*slot), *slot))?;
@@ -45,6 +53,7 @@ impl Group {
             if let Some(ticket) = cx.members[self.member_at(slot)].reads.pass_over(now, range.count()) {
                 let message = self.read_message(cx, range);
                 let query = GroupQuery::TrialRead { ticket };
+                coverage::hit(Mark::TrialReadSent);
                 self.send(cx, SlotMask::one(slot), Class::Guest, message, query);
             }
         }

@@ -116,6 +116,7 @@ impl Group {
         let in_sync = self.in_sync;
         let joining = self.joining;
         if let Some(slot) = joining.iter().find(|slot| self.is_equal_joiner(cx, *slot)) {
+            coverage::hit(Mark::SubstituteReady);
             let one = SlotMask::one(slot);
             return Some((in_sync.or(one), joining.minus(one)));
         }
@@ -156,6 +157,7 @@ impl Group {
             let replica = &mut self.replicas[slot];
             if replica.higher && !replica.stale && replica.dirty.is_empty() && replica.jobs.is_empty() {
                 replica.distrust();
+                coverage::hit(Mark::MissingMembersIgnored);
                 self.ignored = self.in_sync.minus(level);
                 self.touch(cx);
             }

@@ -9,6 +9,7 @@
 use super::content::{MergedReads, OldContent};
 use super::read::bad_blocks;
 use super::{Group, GroupQuery, Slot, SlotMask, Waiter, WriteState};
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::Version;
 use crate::message::{Blocks, Message, Read, ReadResponse, WriteData};
@@ -242,6 +243,7 @@ impl Group {
         let Waiter::Op(op) = write.waiter else {
             panic!("a write of old content is never undone itself");
         };
+        coverage::hit(Mark::RefusedWriteUndone);
         self.abandon_write(cx, seq, op);
     }
 

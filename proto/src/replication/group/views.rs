@@ -3,6 +3,7 @@
 //! V16).
 
 use super::{Group, Role, Slot};
+use crate::coverage::{self, Mark};
 use crate::ids::{Layer, Seq, Version};
 use crate::limits::FRAME_BLOCKS_MAX;
 use crate::replication::api::Action;
@@ -112,6 +113,10 @@ impl Group {
                     replica.dirty.put_back(job.layer, run);
                 }
             }
+            coverage::hit_if(
+                replica.dirty.layers().any(|layer| heir(layer) != Some(layer)),
+                Mark::DirtyMapsMerged,
+            );
             replica.dirty.move_layers(heir);
             replica.damaged.keep_views(&table);
             replica.holes_scanned = None;

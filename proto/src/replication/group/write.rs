@@ -7,10 +7,11 @@ use super::content::{MergedReads, OldContent};
 use super::undo::Undo;
 use super::{Group, GroupQuery, Role, Slot, SlotMask};
 use crate::collections::SeqMap;
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::{Layer, Seq, Version};
 use crate::message::{Message, Write, WriteData};
-use crate::planted::Planted;
+use crate::planted::{BUILT_IN, Planted};
 use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
 use crate::replication::attachment::context::Context;
 use crate::time::Time;
@@ -405,6 +406,7 @@ impl Group {
 
     /// Stops sending writes to a member that has too many outstanding. The blocks it misses are copied later (rule 14).
     fn fall_behind(&mut self, cx: &mut Context, slot: Slot) {
+        coverage::hit(Mark::MemberFallsBehind);
         self.stop_awaiting_writes(slot);
         self.replicas[slot].behind = true;
         self.touch(cx);
@@ -453,6 +455,7 @@ impl Group {
                 .get(&version.seq().get())
                 .is_some_and(|write| !write.acknowledged)
         };
+        coverage::hit_if(BUILT_IN && version > cut && is_open(), Mark::OpenWriteCompared);
         version > cut && (!is_open() || cx.has_bug(Planted::OpenWriteNotCompared))
     }
 

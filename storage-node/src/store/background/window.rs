@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use cairn_proto::block::Cursor;
 use cairn_proto::checksum::{Checksum, block_checksum};
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::disk::DiskError;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
@@ -674,6 +675,8 @@ impl Window {
 
 /// Returns `shown` with the entries inherited from older snapshots (versions not higher than `above`) as never written.
 fn born_entries(shown: &[Entry], above: Version) -> Vec<Entry> {
+    let is_inherited = |entry: &Entry| entry.version() > Version::ZERO && entry.version() <= above;
+    coverage::hit_if(shown.iter().any(is_inherited), Mark::WalkSkipsInherited);
     shown.iter().map(|entry| entry.if_above(above)).collect()
 }
 

@@ -12,6 +12,7 @@
 use std::ops::Range;
 
 use cairn_proto::block::ApplyMode;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{Layer, Version};
 use cairn_proto::planted::Planted;
 use cairn_proto::views::ViewTable;
@@ -181,6 +182,7 @@ impl Index {
         let view = put.view();
         let source = stack.read_by(table, view);
         if source != Some(put.at) {
+            coverage::hit_if(source.is_some(), Mark::InheritedPageCopied);
             self.copy_page(source, put.at, effects);
             if let Some(own) = stack.own(view) {
                 self.drop_page(own, effects);

@@ -9,9 +9,11 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{Checksum, block_checksum};
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::disk::DiskError;
 use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::planted::BUILT_IN;
 use collect::Collect;
 pub(crate) use collect::CollectRequest;
 use pieces::{BlockSource, plan_pieces};
@@ -306,6 +308,10 @@ impl Reads {
 
 /// Returns the state of each block in `shown`, and the location of each that has data.
 fn sources_of(shown: &VisibleEntries<'_>, born_only: bool) -> Lookup {
+    coverage::hit_if(
+        BUILT_IN && born_only && shown.entries(true).ne(shown.entries(false)),
+        Mark::CopyOmitsInherited,
+    );
     let mut sources = InlineVec::new();
     let mut compressed = Vec::new();
     let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::GroupId;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -65,6 +66,7 @@ impl ReadRecord {
                 record if skipped.binary_search(&number).is_err() => self.records.push(record),
                 Record::Data { at, version, .. } => {
                     let range = at.range;
+                    coverage::hit(Mark::TornWriteInDoubt);
                     self.doubts.entry(at.group).or_default().push(Doubt { range, version });
                 }
                 Record::Copy { at, entries } => self.skip_copy(at, &entries),

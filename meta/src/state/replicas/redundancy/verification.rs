@@ -2,6 +2,7 @@
 //! their results in `leader/heal/verifications.rs`.
 
 use cairn_api::Code;
+use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{Epoch, Generation, Revision, VolumeId};
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::planted::Planted;
@@ -37,6 +38,7 @@ impl State {
     }
 
     pub(super) fn request_verification(&mut self, id: VolumeId, change: ReplicaChange) {
+        coverage::hit(Mark::LoweringAwaitsVerification);
         let volume = self.volumes.get_mut(&id).expect("the caller has found it");
         // The devices may have the descriptor of an announcement that this withdraws.
         volume.revise_urgently();

@@ -3,6 +3,7 @@
 //! If a fetch fails, the coordinator copies the blocks itself and observes any error first-hand. It draws no
 //! conclusions from what one member reports about another (rule 44).
 
+use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::message::{Failed, FailureKind, Fetch, Message};
 use crate::replication::attachment::context::Context;
@@ -69,6 +70,7 @@ impl Group {
     pub(crate) fn fetch_done(&mut self, cx: &mut Context, target: Slot, job: u64) {
         let given_up = self.replicas[target].jobs.get(&job).is_some_and(|job| job.abandoned);
         if given_up {
+            coverage::hit(Mark::AbandonedFetchEnds);
             // The source disconnected or left in the meantime, so the result can't be trusted (rule 42).
             self.copy_lost(cx, target, job);
         } else {
@@ -84,6 +86,7 @@ impl Group {
         let layer = state.layer;
         let range = state.range;
         let given_up = state.abandoned;
+        coverage::hit_if(given_up, Mark::AbandonedFetchEnds);
         let pair = (self.replicas[state.source].member, self.replicas[target].member);
         if failed.kind == FailureKind::PeerUnreachable && !given_up {
             cx.mark_pair_unreachable(pair, failed);
@@ -95,6 +98,7 @@ impl Group {
         let state = self.replicas[target].jobs.get_mut(&job);
         let state = state.expect("it was just there");
         (state.source, state.is_fetch) = (source, false);
+        coverage::hit(Mark::FailedFetchRelayed);
         self.read_for_copy(cx, target, job);
     }
 
@@ -108,6 +112,7 @@ impl Group {
                 .values_mut()
                 .filter(|job| job.is_fetch && job.source == slot)
             {
+                coverage::hit(Mark::FetchLosesSource);
                 job.abandoned = true;
             }
         }

@@ -311,6 +311,7 @@ impl Group {
             if compared && self.may_be_unacknowledged(cx, layer, version) {
                 self.add_undecided_damage(cx, Doubt { range: block, version });
             } else if compared || last {
+                coverage::hit_if(!compared, Mark::LastMemberLosesBlock);
                 self.note_lost(cx, layer, block, version);
                 for other in self.writers().minus(SlotMask::one(source)).iter() {
                     self.replicas[other].may_hold_lost_blocks |= !compared;

@@ -92,7 +92,8 @@ pub enum DoubtUpdate {
     /// The holder has proof that the device has lost commits, or that its watermark must not be trusted.
     LostCommits,
     /// The replica is equal to the others. The device forgets its doubts, if they are still those with this
-    /// [`recorded_at`](Doubts::recorded_at).
+    /// [`recorded_at`](Doubts::recorded_at). It commits a batch for that even if it has no doubts, which the admission
+    /// of a joining member relies on.
     Settle(CommitSeq),
 }
 

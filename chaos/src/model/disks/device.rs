@@ -122,7 +122,7 @@ impl World {
     /// Recovers from a last batch whose data does not match its checksums (rule FD1).
     fn skip_last_write(&mut self, device: u8, old: Block) {
         let version = self.disk(device).block.version;
-        let keeps_old = self.obeys(Rule::KeepOld) && (old.version <= version || !self.obeys(Rule::SkippedResync));
+        let keeps_old = self.obeys(Rule::KeepOld);
         let records_doubt = self.obeys(Rule::RecordDoubt);
         self.note_commit(device, None);
         let disk = self.disk_mut(device);

@@ -489,7 +489,7 @@ impl World {
     pub(super) fn admit(&mut self, device: u8) -> Result<(), Harm> {
         let (base, own) = (self.base().expect("the member was compared"), self.disk(device).block);
         let is_other = own.version != base.version && !self.holder.has_issued(own.version);
-        if device == A && self.is_open(own.version) && self.obeys(Rule::AdmitConfirmed) {
+        if device == A && self.obeys(Rule::AdmitConfirmed) {
             self.confirm_last_batch();
         }
         self.in_sync = self.in_sync.with(device);
@@ -513,6 +513,9 @@ impl World {
         let disk = self.disk_mut(device);
         (disk.doubt, disk.is_marked) = (0, false);
         self.holder.sees_loss &= device != A;
+        if device == A {
+            self.confirm_last_batch();
+        }
     }
 }
 

@@ -33,8 +33,7 @@ rules! {
     KeepOld = "FD1-old", POWER_CUTS, "a damaged write of the last batch replaces the block's old content";
     DurableDoubt = "FD1-durable", CORRUPTION, "a device forgets its doubts when it restarts";
     CorruptPage = "FD1-page", CORRUPTION, "a corrupt record page counts as a torn one";
-    SkippedResync = "FD1-resync", CORRUPTION, "a damaged resync copy brings back the higher version that it replaced";
-    AdmitConfirmed = "FD1-admit", TWO_WRITES, "a member is admitted while an open write is its last batch";
+    AdmitConfirmed = "FD1-admit", CORRUPTION, "a member is admitted while the write that completed it is its last batch";
     MarkReplicas = "FD2", REVERT, "meta flags a device that has lost commits, but its replicas are not marked";
     LowestCount = "FD2-lowest", REVERT, "a device is checked by the count of its last start";
     MarkFirst = "FD2-order", REVERT, "meta resets its count before the replicas are marked";

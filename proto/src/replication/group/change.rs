@@ -122,6 +122,10 @@ impl Group {
         if change.in_sync == self.in_sync {
             return informed > 0;
         }
+        let admitted = change.in_sync.minus(self.in_sync);
+        if !admitted.iter().all(|slot| self.replicas[slot].is_fill_final()) {
+            return false;
+        }
         let needed = cx.settings.quorums.propose(change.in_sync.len());
         // While the quorum changes, a group of the lowest size has every write on all members, so a missing one need
         // not respond for its replacement to be admitted.

@@ -64,6 +64,18 @@ impl ReplicaDoubts {
         }
     }
 
+    /// Settles the replica even if it has no doubts, which makes its device commit a batch. A `Join` that is already
+    /// in flight does not count.
+    pub(super) fn settle_with_commit(&mut self) {
+        self.settle();
+        (self.settlement, self.sent) = (Settlement::Due, DoubtUpdate::Keep);
+    }
+
+    /// Returns true if the device has no doubts left, and needs no update.
+    pub(super) fn is_settled(&self) -> bool {
+        self.settlement == Settlement::Done && !self.needs_mark
+    }
+
     /// Returns true if the device must get a `Join`, even if it has the configuration.
     pub(super) fn needs_update(&self) -> bool {
         self.needs_mark || self.settlement == Settlement::Due
@@ -159,6 +171,10 @@ impl Group {
         if is_only_member {
             // Doubts that have come back must be settled again, which happens when the member is logged as caught up.
             self.log_behind(cx, slot);
+        }
+        if self.replicas[slot].role == Role::Joining && !self.replicas[slot].doubts.is_newer {
+            // The lost write may have replaced a discarded one, which only a comparison finds (rule 21).
+            self.replicas[slot].distrust();
         }
         let compared = self.phase.comparison().map(|comparison| comparison.participants());
         if compared.is_some_and(|compared| compared.contains(slot)) {

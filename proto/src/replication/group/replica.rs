@@ -51,6 +51,8 @@ pub(super) struct Replica {
     /// 27).
     pub(super) has_lost_commits: bool,
     pub(super) doubts: ReplicaDoubts,
+    /// True if this joining replica has been asked to commit a batch since it became complete (rule FD1).
+    pub(super) is_commit_requested: bool,
     /// True if this client created the replica since it attached the volume, and has not yet compared it with the other
     /// replicas.
     pub(super) is_new: bool,
@@ -156,6 +158,7 @@ impl Replica {
             resync: role == Role::Joining,
             has_lost_commits: false,
             doubts: ReplicaDoubts::default(),
+            is_commit_requested: false,
             is_new: false,
             is_late: false,
             higher: false,
@@ -241,6 +244,13 @@ impl Replica {
         (self.compare, self.compared) = (None, ChunkIndex(0));
         self.synced_through = Version::ZERO;
         self.copied_blocks = 0;
+        self.is_commit_requested = false;
+    }
+
+    /// Returns true if this joining replica has committed a batch since it became complete. Until then, a crash may
+    /// bring back a discarded write that its last batch has replaced (rule FD1).
+    pub(super) fn is_fill_final(&self) -> bool {
+        self.is_commit_requested && self.doubts.is_settled()
     }
 
     /// Returns the next extent that this replica lacks and that should be copied to it. The extent is limited to `max`

@@ -8,7 +8,7 @@ use super::stories::{attached_with, is_served, range};
 use super::usual;
 use super::world::{Faults, World};
 use crate::block::Content;
-use crate::doubt::DoubtUpdate;
+use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer};
 use crate::message::Message;
 use crate::planted::{BUILT_IN, Planted};
@@ -664,4 +664,68 @@ fn power_cuts_of_the_only_member_need_no_operator_even_if_settled_doubts_come_ba
         assert!(world.devices[A].doubts.is_empty());
         world.history.check().unwrap();
     }
+}
+
+/// A write reaches only `d`, which is then ejected and stays down. The guest has read the earlier content since.
+fn discarded_write_on(d: usize) -> (World, usize) {
+    let mut world = power_cut(Planted::Nothing, &[d], &[]);
+    for other in [A, B, C].into_iter().filter(|other| *other != d) {
+        world.restart(other);
+    }
+    let h = attach(&mut world);
+    world.run_until("ejected", |world| is_served(world, h) && !is_in_sync(world, d));
+    assert!(read_ends(&mut world, h, BLOCK));
+    (world, h)
+}
+
+/// Cuts the power as soon as meta has admitted a, before a hears of that.
+fn cut_power_at_admission(world: &mut World, h: usize) {
+    world.run_until("a is admitted", |world| is_in_sync(world, A));
+    world.abandon(h);
+    [A, B, C].into_iter().for_each(|d| world.crash(d));
+}
+
+#[test]
+fn discarded_write_stays_undone_if_the_open_write_that_replaced_it_is_corrupted() {
+    let (mut world, h) = discarded_write_on(A);
+    let discarded = value(&world, A);
+    assert!(world.submit(h, range(BLOCK, 1), true));
+    world.catch(h, [B, C], |message| matches!(message, Message::Write(_)));
+    come_back(&mut world, h, A);
+    cut_power_at_admission(&mut world, h);
+    world.devices[A].corrupt_last_write();
+    [A, B, C].into_iter().for_each(|d| world.restart(d));
+    let h = attach(&mut world);
+    world.run_until("served", |world| is_served(world, h));
+    assert_ne!(value(&world, B), discarded);
+    check_healed(&mut world, h);
+}
+
+#[test]
+fn discarded_write_stays_undone_if_the_resync_copy_is_corrupted() {
+    let (mut world, h) = discarded_write_on(A);
+    let acknowledged = value(&world, B);
+    let key = (ChunkIndex(0), Layer(0), BLOCK);
+    let discarded = world.devices[A].blocks[&key].clone();
+    come_back(&mut world, h, A);
+    world.run_until("undone", |world| value(world, A) == acknowledged);
+    let copied_at = world.devices[A].commit;
+    cut_power_at_admission(&mut world, h);
+    let a = &mut world.devices[A];
+    // Recovery skips a corrupt copy only if it is the last commit.
+    if a.commit == copied_at {
+        let copy = a.blocks.insert(key, discarded).unwrap();
+        let (range, version) = (range(BLOCK, 1), copy.state.version);
+        let doubts = Doubts {
+            recorded_at: CommitSeq(copied_at),
+            has_lost_commits: false,
+            writes: vec![Doubt { range, version }],
+        };
+        a.doubts.insert(GroupIndex(0), doubts);
+    }
+    [A, B, C].into_iter().for_each(|d| world.restart(d));
+    let h = attach(&mut world);
+    world.run_until("served", |world| is_served(world, h));
+    assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
+    check_healed(&mut world, h);
 }

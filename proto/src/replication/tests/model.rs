@@ -130,7 +130,10 @@ impl Device {
         match join.doubts {
             DoubtUpdate::Check(commit) if commit.0 <= self.recovered => {}
             DoubtUpdate::Check(_) | DoubtUpdate::LostCommits => self.add_doubts(join.group).has_lost_commits = true,
-            DoubtUpdate::Settle(commit) if commit == known.recorded_at => drop(self.doubts.remove(&join.group)),
+            DoubtUpdate::Settle(commit) if commit == known.recorded_at => {
+                self.doubts.remove(&join.group);
+                self.commit += 1;
+            }
             DoubtUpdate::Keep | DoubtUpdate::Settle(_) => {}
         }
         self.doubts.get(&join.group).cloned().unwrap_or_default()

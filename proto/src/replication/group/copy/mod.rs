@@ -103,6 +103,10 @@ impl Group {
             return;
         }
         if replica.role == Role::Joining {
+            if !std::mem::replace(&mut replica.is_commit_requested, true) {
+                replica.doubts.settle_with_commit();
+                self.join(cx, target);
+            }
             return self.reconsider(cx);
         }
         if !self.phase.is_serving() {

@@ -188,7 +188,7 @@ impl Group {
         if let Some(slot) = joining.iter().find(|slot| self.is_due_for_ejection(cx, *slot)) {
             return Some((in_sync, joining.minus(SlotMask::one(slot))));
         }
-        let equal = |slot: &Slot| self.is_equal(cx, *slot);
+        let equal = |slot: &Slot| self.is_equal(cx, *slot) && self.awaited_for_admission(*slot).is_empty();
         if let Some(slot) = joining.iter().find(equal) {
             let one = SlotMask::one(slot);
             let all = in_sync.or(one);

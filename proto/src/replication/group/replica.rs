@@ -86,6 +86,10 @@ pub(super) struct Replica {
     /// True if this replica may hold a good copy of blocks that the other members can't read. As soon as it is in sync
     /// and reachable, all replicas are compared again to recover them (rule 38).
     pub(super) may_hold_lost_blocks: bool,
+    /// Blocks of which the resync has found a version of an earlier generation that is higher than the group's.
+    pub(super) higher_blocks: DirtyMap,
+    /// True if one of `higher_blocks` is lost, so that this replica keeps its version (rule FD7).
+    pub(super) has_higher_lost_block: bool,
     /// True if this member has timed out on a request to list or read blocks that are to be copied to another member.
     pub(super) unresponsive: bool,
     /// Number of consecutive copy reads from this member that were corrupted in transit.
@@ -171,6 +175,8 @@ impl Replica {
             copied_blocks: 0,
             damaged: DamagedBlocks::default(),
             may_hold_lost_blocks: false,
+            higher_blocks: DirtyMap::new(limits.dirty_runs_max),
+            has_higher_lost_block: false,
             unresponsive: false,
             corrupt_reads: 0,
             lag_ops: 0,

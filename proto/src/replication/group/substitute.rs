@@ -107,6 +107,7 @@ impl Group {
             && replica.is_complete()
             && self.is_available(cx, slot)
             && self.informed.contains(slot)
+            && self.awaited_for_admission(slot).is_empty()
     }
 
     /// Returns the in-sync and joining sets for the next step towards replacing a missing member, if a change is

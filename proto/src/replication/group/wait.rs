@@ -1,7 +1,7 @@
 //! The group's wait for devices that may have the only good copy of some data (rules FD7 and FD8). The holder only
 //! reports the wait. The metadata servers decide when it is over, and record that first.
 
-use super::{Group, Role, SlotMask};
+use super::{Group, Role, Slot, SlotMask};
 use crate::coverage::{self, Mark};
 use crate::doubt::Doubt;
 use crate::ids::Version;
@@ -39,6 +39,20 @@ impl Group {
         })
     }
 
+    /// Returns the in-sync members that must be compared before the joining member in `slot` is admitted. Its higher
+    /// version of a lost block may be a discarded write, which would replace their good copy (rule FD7).
+    pub(super) fn awaited_for_admission(&self, slot: Slot) -> SlotMask {
+        let joiner = &self.replicas[slot];
+        if joiner.role != Role::Joining || !joiner.joined || !joiner.has_higher_lost_block || self.lost.is_empty() {
+            return SlotMask::NONE;
+        }
+        let compared = match self.phase.comparison() {
+            Some(comparison) => comparison.participants(),
+            None => self.slots(|replica| replica.joined && !replica.may_hold_lost_blocks),
+        };
+        self.in_sync.minus(compared).minus(self.startup.given_up)
+    }
+
     /// Returns what the group is waiting for now, with the most serious cause first.
     fn find_wait(&self, cx: &Context) -> Option<(WaitCause, SlotMask)> {
         let for_lost_commits = match self.phase.is_complete() && !self.phase.is_serving() {
@@ -52,10 +66,12 @@ impl Group {
             }
             None => SlotMask::NONE,
         };
+        let for_joiners = self.joining.iter().map(|slot| self.awaited_for_admission(slot));
+        let for_undecided = for_joiners.fold(self.awaited_for_undecided_writes(cx), |all, one| all.or(one));
         let waits = [
             (WaitCause::NewerReplica, self.slots(|replica| replica.doubts.is_newer)),
             (WaitCause::LostCommits, for_lost_commits),
-            (WaitCause::UndecidedWrites, self.awaited_for_undecided_writes(cx)),
+            (WaitCause::UndecidedWrites, for_undecided),
             (WaitCause::DamagedBlocks, for_damage),
         ];
         waits.into_iter().find(|(_, awaited)| !awaited.is_empty())

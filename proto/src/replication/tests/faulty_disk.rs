@@ -729,3 +729,31 @@ fn discarded_write_stays_undone_if_the_resync_copy_is_corrupted() {
     assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
     check_healed(&mut world, h);
 }
+
+#[test]
+fn replacement_with_a_higher_version_of_a_lost_block_waits_for_the_missing_member() {
+    for is_next_holder in [false, true] {
+        let (mut world, mut h) = discarded_write_on(C);
+        let acknowledged = value(&world, B);
+        // The watermark of this write shows a later holder that the damaged write was acknowledged.
+        write(&mut world, h, 7, 1);
+        world.may_be_lost = true;
+        world.rot(A, BLOCK);
+        world.crash(B);
+        if is_next_holder {
+            world.abandon(h);
+            h = attach(&mut world);
+        }
+        come_back(&mut world, h, C);
+        tell_for_a_while(&mut world, h);
+        assert!(!is_in_sync(&world, C), "{is_next_holder}");
+        let wait = world.run_until_wait(h);
+        assert_eq!(
+            (wait.cause, wait.awaited),
+            (WaitCause::UndecidedWrites, vec![world.devices[B].id])
+        );
+        come_back(&mut world, h, B);
+        check_healed(&mut world, h);
+        assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
+    }
+}

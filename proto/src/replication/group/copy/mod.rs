@@ -318,7 +318,9 @@ impl Group {
                 coverage::hit_if(!compared, Mark::LastMemberLosesBlock);
                 self.note_lost(cx, layer, block, version);
                 for other in self.writers().minus(SlotMask::one(source)).iter() {
-                    self.replicas[other].may_hold_lost_blocks |= !compared;
+                    let replica = &mut self.replicas[other];
+                    replica.may_hold_lost_blocks |= !compared;
+                    replica.has_higher_lost_block |= replica.higher_blocks.intersects_any(block, |_| true);
                 }
             } else {
                 self.mark_dirty(source, layer, block);

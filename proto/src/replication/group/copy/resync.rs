@@ -151,6 +151,16 @@ impl Group {
         let is_settled = self.is_base_final();
         let proves_loss = self.proves_loss(cx, target, own.version);
         let replica = &mut self.replicas[target];
+        // A higher version of this generation is a write that arrived after the source was listed. Any other higher
+        // version is a write that was never acknowledged, and is replaced (rule 21).
+        let is_live = own.version.generation() == cx.holder.generation;
+        let is_higher = own.version > source.version.max(compare.above).max(Version::OF_ORIGIN)
+            && !is_live
+            && !cx.has_bug(Planted::ResyncByHighest);
+        if is_higher {
+            replica.higher_blocks.insert(layer, range);
+            replica.has_higher_lost_block |= is_lost;
+        }
         if source.content == Content::Damaged && is_lost {
             // No member has a good copy of the block, except perhaps the target.
             if own.version < source.version {
@@ -160,12 +170,6 @@ impl Group {
             }
             return;
         }
-        // A higher version of this generation is a write that arrived after the source was listed. Any other higher
-        // version is a write that was never acknowledged, and is replaced (rule 21).
-        let is_live = own.version.generation() == cx.holder.generation;
-        let is_higher = own.version > source.version.max(compare.above).max(Version::OF_ORIGIN)
-            && !is_live
-            && !cx.has_bug(Planted::ResyncByHighest);
         let lacks =
             own.version < source.version && !Group::is_tracked(&self.io.writes, cx, source.version, compare.cut);
         if is_higher && is_lost {

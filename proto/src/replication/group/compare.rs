@@ -112,7 +112,12 @@ impl Group {
         if self.stable == Version::ZERO {
             self.compared_above = above;
         }
-        let above = above.max(floor);
+        // A group whose wait was ended may have rolled a member back below its own watermark (rule FD8). Until the group
+        // has been served again, some member is missing or has doubts.
+        let has_doubts = |slot: Slot| !self.replicas[slot].doubts.writes().is_empty();
+        let is_unsettled = participants != self.in_sync || participants.iter().any(has_doubts);
+        let is_outdated = is_unsettled && above.generation() <= cx.views.lineage.views.rewritten;
+        let above = if is_outdated { floor } else { above.max(floor) };
         self.phase = Phase::Comparing(Comparison {
             id,
             slots: participants.iter().collect(),

@@ -757,3 +757,39 @@ fn replacement_with_a_higher_version_of_a_lost_block_waits_for_the_missing_membe
         assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
     }
 }
+
+fn restart_with_watermarks(world: &mut World, d: usize) {
+    let watermarks = world.devices[d].stables.clone();
+    world.restart(d);
+    world.devices[d].stables = watermarks;
+}
+
+#[test]
+fn replacement_that_was_rolled_back_below_its_watermark_is_compared_in_full() {
+    let mut world = written(Planted::Nothing);
+    let image = world.devices[A].blocks.clone();
+    // The second write tells the members that the first one is stable.
+    for block in [BLOCK, 7] {
+        write(&mut world, 0, block, 1);
+        while world.deliver_any() {}
+    }
+    eject(&mut world, B);
+    world.abandon(0);
+    [A, C].into_iter().for_each(|d| world.crash(d));
+    world.devices[A].blocks = image;
+    world.devices[A].mark_lost_commits();
+    world.restart(A);
+    restart_with_watermarks(&mut world, B);
+    let h = attach(&mut world);
+    world.end_wait(h);
+    world.meta.lineage.views.rewritten = world.meta.generation;
+    world.run_until("b stands in", |world| is_in_sync(world, B));
+    world.abandon(h);
+    assert!(is_in_sync(&world, C));
+    assert_ne!(value(&world, B), value(&world, C));
+    restart_with_watermarks(&mut world, C);
+    let h = attach(&mut world);
+    world.run_until("served", |world| is_served(world, h));
+    assert_eq!(value(&world, B), value(&world, C));
+    check_healed(&mut world, h);
+}

@@ -327,7 +327,6 @@ impl ClientCore {
             return;
         }
         let former = (call == MetaCall::Renew).then(|| attachment.holder_state(false));
-        volume.seen_commits = attachment.coordinator.seen_commits();
         self.leave_attachment(handle);
         self.request_attach_with(handle, call, VecDeque::new(), former);
     }
@@ -336,6 +335,9 @@ impl ClientCore {
     /// resubmitted once access is granted again, or as reads that need no write access.
     pub(super) fn leave_attachment(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        if let Some(coordinator) = volume.coordinator() {
+            volume.seen_commits = coordinator.seen_commits();
+        }
         volume.layer.repeat();
         self.reset_resolver(handle);
         self.touched.insert(handle);

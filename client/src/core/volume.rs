@@ -26,7 +26,7 @@ pub(super) struct Volume {
     pub(super) round_trip: Option<RoundTrip>,
     /// Whether the volume was opened by a repair worker rather than for a guest.
     pub(super) is_repair: bool,
-    /// The commits that the previous attachment has seen of its devices, while that attachment is being renewed.
+    /// The commits that the previous attachment has seen of its devices, until the next one takes them over.
     pub(super) seen_commits: SeenCommits,
     /// Whether all operations so far were reads that must not take write access away from another client.
     pub(super) only_probes: bool,

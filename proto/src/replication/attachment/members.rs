@@ -464,7 +464,7 @@ impl Coordinator {
                 commit: member.commit,
                 recovered: member.recovered,
                 is_connected: member.connected,
-                has_unrecorded_loss: replicas.any(|(group, slot)| self.groups[group].needs_mark(slot)),
+                has_unrecorded_loss: replicas.any(|(group, slot)| self.groups[group].has_unrecorded_loss(slot)),
             }
         });
         SeenCommits(seen.collect())
@@ -511,6 +511,7 @@ impl Coordinator {
     pub(super) fn handle_unreachable(&mut self, device: DeviceId) {
         let Some(m) = self.cx.members.find(device) else { return };
         let member = &mut self.cx.members[m];
+        member.may_repeat_hello = false;
         if member.connected || std::mem::replace(&mut member.refused, true) {
             return;
         }

@@ -316,7 +316,7 @@ impl Coordinator {
 
     /// Requests a new generation for the groups that have dropped writes, once no group would have to wait again.
     fn renew_after_waits(&mut self) {
-        if self.cx.is_renewal_due && !self.groups.values().any(Group::is_ending_wait) {
+        if self.cx.is_renewal_due && !self.groups.values().any(|group| group.is_ending_wait(&self.cx)) {
             self.cx.is_renewal_due = false;
             for group in self.groups.values_mut() {
                 group.renew_if_due(&mut self.cx);

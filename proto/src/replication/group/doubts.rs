@@ -124,9 +124,10 @@ impl Group {
         self.replicas[slot].doubts.known_commit = Some(commit);
     }
 
-    /// Returns true if the device in `slot` has yet to record that its replica may lack acknowledged writes.
-    pub(crate) fn needs_mark(&self, slot: Slot) -> bool {
-        self.replicas[slot].doubts.needs_mark
+    /// Returns true if the device in `slot` has lost commits, and has yet to record that for this replica.
+    pub(crate) fn has_unrecorded_loss(&self, slot: Slot) -> bool {
+        let doubts = &self.replicas[slot].doubts;
+        doubts.needs_mark && doubts.is_reverted
     }
 
     /// Handles a member whose device has reconnected with fewer commits than it had reported to this holder (rule 27).

@@ -112,9 +112,10 @@ pub(crate) struct Group {
     /// when it succeeds.
     informing: SlotMask,
     /// True if the client must re-attach the volume before it can use this group again, because a recovery of the
-    /// cluster metadata has changed the group's configuration (rule 66).
+    /// cluster metadata has changed the group's configuration (rule 66), or because of a faulty disk (rules FD5, FD8).
     awaits_renewal: bool,
-    /// True if the group will need that as soon as the other groups have acted on the ends of their waits (rule FD8).
+    /// True if the group needs a new generation, but must wait until the other groups have ejected the members of their
+    /// ended waits (rule FD8).
     is_renewal_due: bool,
     change: Option<Change>,
     /// Time before which no configuration change is planned, because meta rejected the last one.

@@ -136,8 +136,11 @@ impl Group {
     /// Returns true if a wait has been ended, and the group has yet to eject the awaited member. The end counts only for
     /// this generation, so the group would wait again after a renewal. Also true while the loss of the only member has
     /// not been accepted, because a renewal would end that wait without a record (rule FD12).
-    pub(crate) fn is_ending_wait(&self) -> bool {
-        !self.startup.given_up.and(self.in_sync).is_empty() || !self.only_member_with_loss().is_empty()
+    pub(crate) fn is_ending_wait(&self, cx: &Context) -> bool {
+        // A group that can't eject the member must not hold up the others.
+        let can_eject =
+            !self.is_renewal_due && (self.present().len() >= self.compared_min(cx) || self.has_substitute(cx));
+        (!self.startup.given_up.and(self.in_sync).is_empty() && can_eject) || !self.only_member_with_loss().is_empty()
     }
 
     /// Requests the renewal that this group needs after a wait, if any.

@@ -236,8 +236,8 @@ pub(super) fn blocked_clones(
     Some(Problem::new(ProblemCode::OriginUnreachable, message).with_extent(count as u64))
 }
 
-/// Returns a problem for each volume with discarded writes that a device has brought back (rule FD11). Covers only
-/// volumes that the caller may see.
+/// Returns a problem for each volume with lost or discarded writes that a device has brought back (rules FD9 and
+/// FD11). Covers only volumes that the caller may see.
 pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Vec<(VolumeId, Problem)> {
     let volumes = late_writes::volumes(cluster.state).into_iter();
     let problems = volumes
@@ -252,7 +252,11 @@ pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Ve
                 _ => format!(" (`cairn volume show {name}` lists more)"),
             };
             let message = format!("{}{more}. {}", all[0].message, all[0].remedy);
-            let problem = Problem::new(ProblemCode::NewerReplica, message).about(name);
+            let code = match cluster.state.kept_replicas().any(|(group, ..)| group.volume == id) {
+                true => ProblemCode::WritesMissing,
+                false => ProblemCode::NewerReplica,
+            };
+            let problem = Problem::new(code, message).about(name);
             (id, problem.with_extent(all.len() as u64))
         });
     problems.take(UNHEALTHY_MAX).collect()

@@ -140,7 +140,9 @@ pub fn of_volume(state: &State, volume: VolumeId) -> Vec<LateWrites> {
             message: format!(
                 "volume `{name}` serves older data: only {on} has acknowledged writes that the other replicas have lost"
             ),
-            remedy: format!("Its replica is kept. Check the guest's data, then run {accept}"),
+            remedy: format!(
+                "Its replica is kept. Check the guest's data, and copy that disk if you need it. Then run {accept}"
+            ),
             at_stake: format!("group {}: the newer data on {on} is erased", group.index),
         }
     });

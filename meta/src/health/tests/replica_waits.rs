@@ -603,7 +603,7 @@ fn a_truncated_list_of_writes_extends_the_check_to_all_later_versions() {
     );
 }
 
-/// Returns a cluster in which device 1 is joining, and the returned holder has reported that it has newer writes.
+/// Returns a cluster in which the returned holder has reported that the joining device 1 has newer writes.
 fn with_newer_replica() -> (Rig, Caller) {
     let (mut rig, holder) = with_holder();
     start_nodes(&mut rig, &[1]);
@@ -619,7 +619,7 @@ fn a_newer_replica_is_kept_and_reported_after_it_has_left_the_group() {
     let (mut rig, holder) = with_newer_replica();
     rig.add_node(4);
     let epoch = |rig: &Rig| rig.state().groups()[&GROUP].epoch.0;
-    assert_eq!(rig.fixture.configure(1, epoch(&rig), &[2, 3], &[]), Ok(None));
+    assert_eq!(rig.state().groups()[&GROUP].joining, [], "no later holder resyncs it");
     assert!(!may_rejoin(&rig));
     rig.pass_with(WAIT_OMITTED_MS / 1000 + 5, |rig| drop(try_report(rig, &holder, None)));
     assert_eq!(
@@ -631,23 +631,30 @@ fn a_newer_replica_is_kept_and_reported_after_it_has_left_the_group() {
     assert_eq!(rig.fixture.configure(1, epoch(&rig), &[2, 3, 4], &[]), Ok(None));
     assert!(!rig.state().may_drop_replica(GROUP, &device(1), Epoch(1)));
     assert!(
-        problems(&mut rig, ProblemCode::NewerReplica)[0]
+        problems(&mut rig, ProblemCode::WritesMissing)[0]
             .message
             .contains(DEVICE_1)
     );
 
     discard_shown_late_writes(&mut rig);
     assert!(rig.state().may_drop_replica(GROUP, &device(1), Epoch(1)));
-    assert_eq!(problems(&mut rig, ProblemCode::NewerReplica), []);
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
 }
 
 #[test]
-fn a_newer_replica_is_no_longer_kept_once_its_wait_is_ended() {
+fn device_with_a_newer_replica_can_be_removed_only_after_the_loss_is_accepted() {
     let (mut rig, _) = with_newer_replica();
-    assert!(rig.state().may_have_late_writes(GROUP, &device(1)));
-    accept_shown_waits(&mut rig);
+    let check = |rig: &Rig| rig.state().check_has_no_late_writes(|it| *it == device(1));
+    assert!(
+        check(&rig)
+            .unwrap_err()
+            .message
+            .contains("volume adopt v --accept-loss")
+    );
+    discard_shown_late_writes(&mut rig);
     rig.pass(2);
-    assert!(!rig.state().may_have_late_writes(GROUP, &device(1)));
+    assert_eq!(check(&rig), Ok(()));
+    assert!(may_rejoin(&rig));
 }
 
 #[test]
@@ -694,8 +701,6 @@ fn an_accepted_loss_leaves_no_base_for_an_increment_of_the_volume_or_its_clone()
 #[test]
 fn a_dismissed_newer_replica_leaves_no_base_for_an_increment() {
     let (mut rig, _) = with_newer_replica();
-    let epoch = rig.state().groups()[&GROUP].epoch.0;
-    assert_eq!(rig.fixture.configure(1, epoch, &[2, 3], &[]), Ok(None));
     rig.fixture.take(V, "s");
     assert!(has_usable_bases(&rig, V));
     discard_shown_late_writes(&mut rig);

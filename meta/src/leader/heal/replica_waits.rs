@@ -64,7 +64,10 @@ impl ReportedWait {
     }
 
     fn has_ended(&self, id: GroupId, state: &State) -> bool {
+        // Once a newer replica is kept, its record in the state stands for the wait.
+        let is_kept = |device| state.keeps_replica(id, device);
         state.has_wait_ended(id, self.generation, self.wait.number)
+            || (self.wait.cause == WaitCause::NewerReplica && self.wait.awaited.iter().all(is_kept))
     }
 
     fn has_timed_out(&self, id: GroupId, state: &State, availability: &AvailabilityMap, now: Time) -> bool {
@@ -167,6 +170,10 @@ impl Observations {
                 .omitted_since
                 .is_some_and(|since| now >= since + Duration::from_millis(WAIT_OMITTED_MS));
             if is_over || !state.groups().contains_key(&id) {
+                return false;
+            }
+            if it.wait.cause == WaitCause::NewerReplica && it.wait.awaited.iter().all(|it| state.keeps_replica(id, it))
+            {
                 return false;
             }
             let is_accepted = state.has_deferred_acceptance(id, &(&it.wait).into(), unix_ms);

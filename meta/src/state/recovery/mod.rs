@@ -321,8 +321,10 @@ impl State {
 
     /// Checks that the devices selected by `goes` can be removed from the cluster. Fails if one has a replica that a
     /// metadata recovery found but did not put into service, and that the operator has yet to adopt or discard.
+    /// Also fails if one may have the only copy of writes that a group has lost (rules FD9 and FD11).
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
+        self.check_has_no_late_writes(&goes)?;
         let message = "the node or device has replicas that a metadata recovery has not yet adopted or discarded: \
              see `cairn meta recover status`";
         if self.kept_copies().any(goes) {

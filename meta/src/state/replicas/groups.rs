@@ -169,6 +169,16 @@ impl State {
         Ok(())
     }
 
+    /// Moves `device` from the joining set of group `id` to its stale devices, if it is joining.
+    pub(super) fn end_join(&mut self, id: GroupId, device: DeviceId) {
+        let now = &self.groups[&id];
+        if now.joining.contains(&device) {
+            let joining = Vec::from_iter(now.joining.iter().copied().filter(|it| *it != device));
+            let group = next_config(now, &self.volumes[&id.volume], now.in_sync.clone(), joining);
+            self.put_group(id, group);
+        }
+    }
+
     fn check_sets(
         &self,
         id: GroupId,

@@ -7,9 +7,10 @@
 //! 2. b stays away for longer than `rebuild-after`, so the group discards `v`.
 //! 3. b returns, and its resync erases the only copy of `v` without a word.
 //!
-//! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. The holder
-//! protects it only while it is joining, and healing or a lowering would otherwise drop it.
+//! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. It may neither
+//! join the group nor be dropped, and its device can't be removed.
 
+use cairn_api::Code;
 use cairn_proto::coverage::{self, Mark};
 use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::{DeviceId, Generation, GroupId, Version, VolumeId};
@@ -149,23 +150,38 @@ impl State {
     /// Whether the replica of group `id` on `device` can't join until an operator acts, so that it needs a replacement.
     pub(crate) fn is_barred_by_late_writes(&self, id: GroupId, device: &DeviceId) -> bool {
         let check = self.late_writes.checks.get(&(*device, id));
-        check.is_some_and(|it| !it.error.is_empty())
-            || (self.late_writes.kept.contains_key(&(id, *device)) && !self.is_joining(id, device))
+        check.is_some_and(|it| !it.error.is_empty()) || self.keeps_replica(id, device)
     }
 
-    fn is_joining(&self, id: GroupId, device: &DeviceId) -> bool {
-        self.groups.get(&id).is_some_and(|group| group.joining.contains(device))
+    /// Whether the replica of group `id` on `device` is kept, because it has writes that the group has lost.
+    pub(crate) fn keeps_replica(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.late_writes.kept.contains_key(&(id, *device))
     }
 
-    /// Iterates over the kept replicas for which no holder can report a wait, because they are not joining. Each comes
-    /// with the id of its record.
+    /// Checks that none of the devices that `goes` selects has a replica that waits for an operator's decision.
+    pub(crate) fn check_has_no_late_writes(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
+        let failed = self.late_writes.checks.iter().filter(|(_, it)| !it.error.is_empty());
+        let failed = failed.map(|((device, id), _)| (*id, *device));
+        let mut all = self.kept_replicas().map(|(id, device, _)| (id, device)).chain(failed);
+        let found = all.find(|(_, device)| goes(device));
+        let Some((volume, device)) = found.and_then(|(id, device)| Some((self.volumes.get(&id.volume)?, device)))
+        else {
+            return Ok(());
+        };
+        let (name, on) = (volume.display_name(), self.describe_device(&device));
+        let message = format!(
+            "{on} may have the only copy of writes to volume `{name}`: copy that disk if you need them, then run `cairn \
+             volume adopt {name} --accept-loss`"
+        );
+        Err(Refusal::new(Code::HoldsReplicas, message))
+    }
+
+    /// Iterates over the kept replicas, each with the id of its record.
     pub(crate) fn kept_replicas(&self) -> impl Iterator<Item = (GroupId, DeviceId, u64)> {
-        let all = self
-            .late_writes
+        self.late_writes
             .kept
             .iter()
-            .map(|((group, device), id)| (*group, *device, *id));
-        all.filter(|(group, device, _)| !self.is_joining(*group, device))
+            .map(|((group, device), id)| (*group, *device, *id))
     }
 
     /// Whether [`State::keep_replica`] would change anything. The limit bounds the space that a holder can occupy with
@@ -179,11 +195,13 @@ impl State {
             && from_group.take_while(|(key, _)| key.0 == id).count() < KEPT_REPLICAS_PER_GROUP_MAX
     }
 
-    /// Records that the replica of group `id` on `device` has acknowledged writes which the group has lost.
+    /// Records that the replica of group `id` on `device` has acknowledged writes which the group has lost, and takes it
+    /// out of the joining set. A later holder might not find the proof again (rule 72), and would overwrite the replica.
     pub(super) fn keep_replica(&mut self, id: GroupId, device: DeviceId) {
         if self.can_keep_replica(id, &device) {
             self.late_writes.last_id += 1;
             self.late_writes.kept.insert((id, device), self.late_writes.last_id);
+            self.end_join(id, device);
         }
     }
 
@@ -272,13 +290,13 @@ impl State {
         let is_dismissed = |(group, _): &(GroupId, DeviceId), id: &u64| group.volume == volume && ids.contains(id);
         if self.late_writes.kept.iter().any(|(key, id)| is_dismissed(key, id)) {
             self.note_reverted(volume);
+            // The kept replica would otherwise prove the loss again when it joins (rule 72).
+            let record = self.volumes.get_mut(&volume).expect("the caller has found it");
+            record.note_rewritten();
         }
         if self.late_writes.forget(volume, |id| ids.contains(&id)) {
             self.releases += 1;
-            // A kept replica would otherwise prove the loss again when it joins (rule 72).
-            let record = self.volumes.get_mut(&volume).expect("the caller has found it");
-            record.note_rewritten();
-            record.revise();
+            self.volumes.get_mut(&volume).expect("the caller has found it").revise();
             self.log_volume_event(volume, time_ms, EventDetails::LateWritesDismissed);
         }
     }

@@ -92,7 +92,7 @@ impl WriteCheck {
             .iter()
             .any(|write| write.range.overlaps(&run.range) && replaces(write));
         let is_unlisted = is_earlier && self.unlisted_from.is_some_and(|from| version >= from);
-        matches!(run.state.content, Content::Data(_)) && (is_listed || is_unlisted)
+        matches!(run.state.content, Content::Data(_) | Content::Damaged) && (is_listed || is_unlisted)
     }
 }
 
@@ -113,6 +113,8 @@ struct RunningCheck {
     /// The size of all wanted runs.
     bytes: usize,
     found: Vec<FoundWrite>,
+    /// The number of wanted blocks that could not be read.
+    unreadable: usize,
 }
 
 impl RunningCheck {
@@ -127,9 +129,10 @@ impl RunningCheck {
         }
     }
 
-    /// Keeps the intact blocks that the read of the first unread run has returned.
+    /// Keeps the blocks that the read of the first unread run has returned.
     fn add_blocks(&mut self, blocks: &[BlockState], bytes: &[Bytes]) {
         let Run { range, state, .. } = self.unread.pop_front().expect("the read was for this run");
+        self.unreadable += blocks.iter().filter(|block| block.content == Content::Damaged).count();
         let with_data = (range.start()..)
             .zip(blocks)
             .filter(|(_, block)| matches!(block.content, Content::Data(_)));
@@ -184,6 +187,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 unread: VecDeque::new(),
                 bytes: 0,
                 found: Vec::new(),
+                unreadable: 0,
             });
         }
     }
@@ -218,6 +222,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     born_only: true,
                 };
                 (collect_cost(from, Cursor::END), work)
+            }
+            // The read error may pass, and the replica is overwritten as soon as the check has succeeded.
+            (None, None) if running.unreadable > 0 => {
+                let error = format!("{} of their blocks can't be read", running.unreadable);
+                return self.finish_check((running.check, Err(error)));
             }
             (None, None) => return self.finish_check((running.check, Ok(running.found))),
         };

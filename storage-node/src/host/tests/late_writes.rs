@@ -46,7 +46,7 @@ fn check(unlisted_from: Option<Version>) -> WriteCheck {
     }
 }
 
-/// Runs `check` on a store that replies with `listing`, and in which block 11 is damaged.
+/// Runs `check` on a store that replies with `listing`, and in which block 400 can't be read.
 fn outcome(check: &WriteCheck, listing: StoreReply) -> Result<Vec<FoundWrite>, String> {
     let mut world = World::new();
     let wanted = std::slice::from_ref(check);
@@ -68,10 +68,10 @@ fn outcome(check: &WriteCheck, listing: StoreReply) -> Result<Vec<FoundWrite>, S
                 StoreReply::Read {
                     blocks: blocks
                         .clone()
-                        .map(|block| if block == 11 { damaged } else { state })
+                        .map(|block| if block == 400 { damaged } else { state })
                         .collect(),
                     bytes: blocks
-                        .filter(|block| *block != 11)
+                        .filter(|block| *block != 400)
                         .map(|block| Bytes::from(vec![block as u8; 4096]))
                         .collect(),
                 }
@@ -107,9 +107,9 @@ fn found(check: &WriteCheck, runs: &[Run]) -> Vec<(u32, u32)> {
 }
 
 #[test]
-fn a_check_finds_the_intact_blocks_of_a_discarded_write_and_of_its_successors() {
+fn check_finds_the_blocks_of_a_discarded_write_and_of_its_successors() {
     let check = check(None);
-    assert_eq!(found(&check, &[run(10, 3, version(1, 5))]), [(10, 1), (12, 1)]);
+    assert_eq!(found(&check, &[run(10, 3, version(1, 5))]), [(10, 3)]);
     assert_eq!(found(&check, &[run(12, 2, version(1, 6))]), [(12, 2)]);
     assert_eq!(
         found(&check, &[run(10, 3, version(2, 1)), run(20, 1, version(1, 6))]),
@@ -137,4 +137,19 @@ fn a_check_fails_instead_of_reading_too_much() {
     let runs = vec![run(0, 16_384, version(1, 8)); 3];
     let error = outcome(&check(Some(version(1, 7))), StoreReply::Collected { runs, next: None }).unwrap_err();
     assert!(error.contains("128 MiB"), "{error}");
+}
+
+#[test]
+fn check_fails_if_a_wanted_block_cannot_be_read() {
+    let readable = run(400, 1, version(1, 8));
+    let state = BlockState {
+        content: Content::Damaged,
+        ..readable.state
+    };
+    // After the first failed read, the store lists the block as damaged.
+    for listed in [readable, Run { state, ..readable }] {
+        let runs = vec![listed];
+        let result = outcome(&check(Some(version(1, 7))), StoreReply::Collected { runs, next: None });
+        assert_eq!(result, Err("1 of their blocks can't be read".to_string()));
+    }
 }

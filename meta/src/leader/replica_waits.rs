@@ -71,7 +71,13 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
         ),
     };
     let accept = format!("`cairn volume adopt {volume} --accept-loss`");
+    let is_up = |device| cluster.leader.observations().is_served(device, cluster.now);
+    let has_own_export = state.runs_own_exports(&state.volumes()[&id.volume].tenant);
     let remedy = match wait.cause {
+        WaitCause::UndecidedWrites if has_own_export && wait.awaited.iter().any(is_up) => format!(
+            "The device is up, but the tenant's export can't reach it. This wait has no timeout: repair that network \
+             path, or run {accept}"
+        ),
         WaitCause::DamagedBlocks | WaitCause::UndecidedWrites => format!(
             "Bring the device back online. Otherwise the wait ends when the device is removed, or after {} s \
              (`rebuild-after`)",

@@ -80,7 +80,7 @@ pub(crate) struct AvailabilityMap {
     /// The groups that the current round of the leader's once-a-second healing inspects.
     visited: BTreeSet<GroupId>,
     /// In-sync replicas that keep rejecting the attached client's requests to compare their contents with the other
-    /// replicas, even though their device may be healthy. Their group serves no I/O until that comparison is done.
+    /// replicas, even though their device may be healthy. Their group serves no I/O, or can't repair them.
     pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
     /// Old replicas on devices that returned after being replaced. They may have good copies of blocks that are damaged
     /// on the group's current members, so they are kept even on a draining or full device.

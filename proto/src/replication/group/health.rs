@@ -110,16 +110,19 @@ impl Group {
         refuses.is_some_and(|refuses| cx.now.saturating_since(refuses.last) <= cx.limits.retry_pause * 2)
     }
 
-    /// Returns true if the in-sync member in `slot` blocks the group's startup: it has been rejecting the requests to
-    /// compare replicas for the duration `eject_after`, or was excluded from the comparison for doing so. If too few
+    /// Returns true if the in-sync member in `slot` blocks the group's startup or its own repair: it has been rejecting
+    /// lists or copies for the duration `eject_after`, or was excluded from the comparison for doing so. If too few
     /// members would remain to eject it (rule 20), the metadata service must assign a replacement device.
     pub(super) fn is_held_up_by(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         let is_long = |refuses: RefusalStreak| cx.now.saturating_since(refuses.since) >= cx.limits.eject_after;
         let refuses = self.is_refusing(cx, slot) && replica.health.refusals.is_some_and(is_long);
-        !self.phase.is_serving()
-            && self.in_sync.contains(slot)
-            && (refuses || replica.skipped == Some(SkipReason::Refused))
+        let is_held_up = match self.phase.is_serving() {
+            // A larger group ejects the member without help, and a single member has no source for a replacement.
+            true => refuses && (2..=cx.settings.quorums.in_sync_min()).contains(&self.in_sync.len()),
+            false => refuses || replica.skipped == Some(SkipReason::Refused),
+        };
+        self.in_sync.contains(slot) && is_held_up
     }
 
     /// Returns true if a member is much slower than a quorum of the group: a grey failure.

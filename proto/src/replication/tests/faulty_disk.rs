@@ -793,3 +793,20 @@ fn replacement_that_was_rolled_back_below_its_watermark_is_compared_in_full() {
     assert_eq!(value(&world, B), value(&world, C));
     check_healed(&mut world, h);
 }
+
+#[test]
+fn served_group_reports_a_member_that_it_can_neither_repair_nor_eject() {
+    let mut world = written(Planted::Nothing);
+    eject(&mut world, C);
+    world.crash(A);
+    world.devices[A].mark_lost_commits();
+    world.devices[A].unlisted = true;
+    come_back(&mut world, 0, A);
+    run_for(&mut world, usual().eject_after * 2);
+    let status = world.status(0).remove(0);
+    let refusing = Vec::from_iter(status.members.iter().filter(|it| it.refuses).map(|it| it.device));
+    assert_eq!(
+        (status.phase, refusing),
+        (GroupPhase::Serving, vec![world.devices[A].id])
+    );
+}

@@ -168,7 +168,13 @@ fn blocks_return_when_the_snapshots_that_held_their_homes_are_deleted() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
-    let mut volume = Volume::new(8192, 12, limits());
+    // Each page must be one extent. A block at the border of two may take the free place before the other one.
+    let limits = StoreLimits {
+        run_blocks: 1,
+        ..limits()
+    };
+    let mut volume = Volume::new(8192, 12, limits);
+    assert_eq!(volume.reads_per_mib(), 1);
     for number in 1..=6 {
         volume.rig.snapshot(number);
         volume.seq = u64::from(number) * 1000;

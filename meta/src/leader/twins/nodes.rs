@@ -216,7 +216,7 @@ impl Leader {
         let has_failed = report.is_some_and(|it| it.failed) && self.is_served(id, cx.now);
         let is_superseded = cx.state.devices().get(&device.id).is_some_and(|it| !it.is_in_use());
         let is_elsewhere = claim.claimant.location != registered.location;
-        claim.is_behind = *id == device.id && !known.lost_writes && device.commit_seq < commit_seq;
+        claim.is_behind = *id == device.id && device.commit_seq < commit_seq;
         claim.is_stale = is_elsewhere && (is_superseded || (claim.is_behind && !cx.state.may_move_behind(id.uuid)));
         claim.may_record = known.principal == registration.access.name;
         // A node still lists a disk that was pulled from it, as failed. That does not prove that there are two.

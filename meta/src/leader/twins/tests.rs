@@ -217,6 +217,17 @@ fn an_outdated_copy_or_a_twin_moves_the_device_only_when_an_operator_confirms_it
 }
 
 #[test]
+fn outdated_copy_does_not_move_a_device_that_has_lost_writes_before() {
+    let mut rig = cluster();
+    rig.disk(1).commit_seq = COMMIT - 1;
+    rig.start_node(1);
+    assert!(rig.state().devices()[&device(1)].lost_writes);
+    rig.stop_node(1);
+    rig.pass(10);
+    assert_eq!(Process { commit: 1, ..CLONE }.fails_for(&mut rig, 60), Code::Duplicate);
+}
+
+#[test]
 fn a_node_with_other_disks_does_not_keep_the_name_from_the_one_with_the_replicas() {
     let namesake = Process { device: 9, ..CLONE };
     let mut rig = cluster();

@@ -594,7 +594,10 @@ impl<L: LogStore> MetaNode<L> {
                 return Err(NodeError::Command(entry.index, CommandError::TooNew(level)));
             }
             let last_event = self.state.last_event();
+            // A planted bug acts only while a command is applied, so that it makes no two states differ.
+            self.state.plant(self.config.planted);
             let result = self.state.apply(&logged);
+            self.state.plant(Planted::Nothing);
             // An old program stops here, before it can write a snapshot at a feature level that it does not support.
             check_level(self.config.level, self.state.feature_level())?;
             if result.is_ok() {

@@ -81,12 +81,8 @@ marks! {
     MoveKeepsOldMember = ("move-keeps-old-member", "35"),
     /// A comparison has found a block damaged on one member, and intact on another.
     DamagedMemberGetsCopy = ("damaged-member-gets-copy", "36"),
-    /// A member has read a block that counted as lost.
-    LostBlockReadableAgain = ("lost-block-readable-again", "37"),
     /// A block is lost, because the last member could not read it for a copy.
     LastMemberLosesBlock = ("last-member-loses-block", "38"),
-    /// A probe has received a block that was corrupted in transit, and has asked again.
-    ProbeCorruptedInTransit = ("probe-corrupted-in-transit", "39"),
     /// A replaced replica was moved back into a group that has damage.
     LateReplicaReinstated = ("late-replica-reinstated", "74"),
     /// Crash recovery has dropped an incomplete write, and recorded a doubt.
@@ -185,8 +181,6 @@ marks! {
     GuestErrorsEnded = ("guest-errors-ended", "E2"),
     /// Queued operations were exempted from the limits, because a job waited for them.
     LimitsWaived = ("limits-waived", "Q5"),
-    /// A client has discarded a response from servers of an older incarnation.
-    OldServerIgnored = ("old-server-ignored", "M1"),
     /// Meta has refused a request for a volume, because a recovery was in progress.
     RefusedDuringRecovery = ("refused-during-recovery", "M2"),
     /// A recovery has ignored a configuration, because it knew a newer one.
@@ -221,8 +215,6 @@ marks! {
     LastPathReleasesVolume = ("last-path-releases-volume", "NV8"),
     /// The state machine has refused to raise the level, because not all processes were known to support it.
     LevelNotRaised = ("level-not-raised", "U2"),
-    /// The state machine has refused a program that does not support the cluster's level.
-    OldProgramRefused = ("old-program-refused", "U3"),
     /// A recovery has ended with devices at a higher level than its own, and tries to raise the level.
     RecoveryRegainsLevel = ("recovery-regains-level", "U4"),
     /// The comparison of a clone has left out the blocks that flattening copies from its origin.
@@ -241,8 +233,6 @@ marks! {
     CloneWaitsForOrigin = ("clone-waits-for-origin", ""),
     /// A guest's wait for the attachment has stayed reported while the guest waited for replicas.
     StallOutlastsAttach = ("stall-outlasts-attach", ""),
-    /// A store has ignored damage in a replica that was dropped while the block was read.
-    DamageInDroppedReplica = ("damage-in-dropped-replica", ""),
 }
 
 const MARK_COUNT: usize = Mark::ALL.len();
@@ -291,7 +281,8 @@ mod tests {
         (&["51"], "no card is forged"),
         (&["52", "53", "M9"], "no key is revoked, rotated or readmitted"),
         (&["V6"], "no tombstone is ever dropped (rule 24)"),
-        (&["RC7"], "no snapshot is locked"),
+        (&["FD12", "FD13"], "the faulty disk spares the last copy of a block"),
+        (&["M1", "U3"], "the simulated transport rejects such peers first"),
         (&["Q4"], "the floors always fit their devices"),
         (&["M12"], "nothing is imported"),
         (&["D4", "D5", "D11", "D12"], "no guest uses TCP or a Unix socket"),

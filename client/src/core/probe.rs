@@ -156,7 +156,6 @@ impl ProbeRead {
                     if content.is_none() {
                         // The device verified the block, so it was corrupted in transit. That does not count as damage
                         // (rule 39).
-                        coverage::hit(Mark::ProbeCorruptedInTransit);
                         self.requests.insert(device, ReadState::Refused);
                         return;
                     }

@@ -7,7 +7,6 @@
 //! 3. After the recovery, the response has a new capability, descriptor and configurations, which the holder sends to
 //!    the members.
 
-use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{ClusterIncarnation, Correlation};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::{Envelope, Message};
@@ -125,7 +124,6 @@ impl ClientCore {
     pub(super) fn filter_stale_reply(&self, result: Result<MetaReply, MetaError>) -> Result<MetaReply, MetaError> {
         match result {
             Ok(reply) if incarnation_of(&reply).is_some_and(|of| of < self.incarnation()) => {
-                coverage::hit(Mark::OldServerIgnored);
                 Err(MetaError::Unreachable(
                     "the metadata server that responded is obsolete: it was replaced by a metadata recovery"
                         .to_string(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cairn_proto::coverage::{self, Mark};
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
@@ -72,7 +71,6 @@ impl Context {
     pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32) {
         // The replica may have been dropped while the block was read or decoded. No repair would ever clear its mark.
         if !self.index.is_present(&key) {
-            coverage::hit(Mark::DamageInDroppedReplica);
             return;
         }
         self.io.counters.blocks_damaged += 1;

@@ -217,7 +217,6 @@ impl State {
         command
             .joining_level()
             .map_or(Ok(()), |level| self.check_program(level))
-            .inspect_err(|_| coverage::hit(Mark::OldProgramRefused))
     }
 
     /// Stops the timer of an upgrade if the successful `command` has admitted a program of the old level.

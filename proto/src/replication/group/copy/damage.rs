@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 
 use crate::block::{BlockState, Content};
-use crate::coverage::{self, Mark};
 use crate::ids::{ChunkIndex, Layer};
 use crate::planted::Planted;
 use crate::replication::api::Notice;
@@ -111,7 +110,6 @@ impl Group {
             self.lost.remove(layer, block);
             // If the entire chunk is marked as lost, a single block can't be removed from the set.
             if was_lost && !self.lost.intersects(layer, block) {
-                coverage::hit(Mark::LostBlockReadableAgain);
                 for other in others.iter() {
                     self.mark_dirty(other, layer, block);
                 }

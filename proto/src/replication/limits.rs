@@ -248,6 +248,8 @@ pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// Number of damaged, undecided writes at which a comparison pauses (rule FD6).
 pub(super) const UNDECIDED_DAMAGE_MAX: usize = 1024;
+/// Maximum number of write-backs for which a group remembers the version that they have replaced (rule FD9).
+pub(crate) const WRITE_BACK_BASES_MAX: usize = 1024;
 
 /// Time after which a group reports that it waits for a device (rule FD8).
 pub(super) const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);

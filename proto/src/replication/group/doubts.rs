@@ -311,6 +311,15 @@ impl Group {
             && !cx.has_bug(Planted::NewerReplicaOverwritten)
     }
 
+    /// Returns true if the group's version `source` of a block is a write-back of content that is older than `own`, the
+    /// version of a joining member. The higher version of the write-back would otherwise hide that loss (rule FD9).
+    pub(super) fn has_written_back_older(&self, cx: &Context, source: Version, own: Version) -> bool {
+        let base = self.write_back_bases.get(&source.seq().get());
+        source.generation() == cx.holder.generation
+            && own.generation() < cx.holder.generation
+            && base.is_some_and(|base| own > Version::OF_ORIGIN.max(*base))
+    }
+
     /// Stops the resync of `target`, which has writes that the group has lost. Its device records that, so that a later
     /// holder does not skip the blocks below its watermark.
     pub(super) fn keep_newer_replica(&mut self, cx: &mut Context, target: Slot) {

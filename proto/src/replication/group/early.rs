@@ -26,6 +26,7 @@ use crate::planted::Planted;
 use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
+use crate::replication::limits::WRITE_BACK_BASES_MAX;
 use crate::replication::limits::{EARLY_WRITE_BLOCKS_MAX, LIST_TIMEOUT};
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
@@ -435,11 +436,16 @@ impl Group {
         }
         let writes = content.into_writes();
         state.stage = Stage::Writing { left: writes.len() };
+        let found = state.merged.states().map(|block| block.version).max();
+        let base = found.filter(|_| state.reader.op().is_some());
         if self.written_back == 0 {
             cx.notice(Notice::WritesBack { group: self.index });
         }
         for (range, data) in writes {
             self.written_back += u64::from(range.count());
+            if let Some(base) = base.filter(|_| self.write_back_bases.len() < WRITE_BACK_BASES_MAX) {
+                self.write_back_bases.insert(self.next_seq, base);
+            }
             self.start_write(cx, Waiter::Read(read), cx.head(), range, data);
         }
     }

@@ -49,6 +49,8 @@ mod views;
 mod wait;
 mod write;
 
+use std::collections::BTreeMap;
+
 use std::ops::Range;
 
 use self::change::Change;
@@ -139,6 +141,8 @@ pub(crate) struct Group {
     /// Number of blocks that reads have written back to the replicas, so that later reads return the same data although
     /// the replicas were not yet known to agree (rule 70).
     written_back: u64,
+    /// For the first write-backs of guests' reads, by sequence number: the newest version that the read had found.
+    write_back_bases: BTreeMap<u64, Version>,
     /// The stable watermark: every in-sync member has all writes up to this version (rule 30).
     stable: Version,
     /// Write sequence number above which the replicas were compared when the client attached the volume. Earlier writes
@@ -183,6 +187,7 @@ impl Group {
             damage_found: 0,
             damage_repaired: 0,
             written_back: 0,
+            write_back_bases: BTreeMap::new(),
             stable: Version::ZERO,
             compared_above: Version::ZERO,
             next_job: 0,

@@ -150,6 +150,7 @@ impl Group {
         let is_lost = self.lost.intersects(layer, range);
         let is_settled = self.is_base_final();
         let proves_loss = self.proves_loss(cx, target, own.version);
+        let is_hidden = self.has_written_back_older(cx, source.version, own.version);
         let replica = &mut self.replicas[target];
         // A higher version of this generation is a write that arrived after the source was listed. Any other higher
         // version is a write that was never acknowledged, and is replaced (rule 21).
@@ -179,7 +180,7 @@ impl Group {
                 replica.dirty.insert(layer, block);
             }
             replica.may_hold_lost_blocks = true;
-        } else if is_higher && proves_loss {
+        } else if (is_higher || is_hidden) && proves_loss {
             self.keep_newer_replica(cx, target);
         } else if is_higher && !is_settled {
             replica.higher = true;

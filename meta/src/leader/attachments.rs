@@ -118,7 +118,16 @@ fn advise(
     };
     let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
     let ended = waits.iter().filter(|&(&index, wait)| {
-        is_last && (cluster.state).has_wait_ended(GroupId { volume, index }, report.generation, wait.number)
+        let (state, id) = (cluster.state, GroupId { volume, index });
+        // The holder must first learn that a device has left the joining set, or it would overwrite it (rule FD11).
+        let may_overwrite = state
+            .groups()
+            .get(&id)
+            .zip(report.groups.get(&index))
+            .is_some_and(|(group, used)| {
+                used.epoch < group.epoch && group.stale.iter().any(|device| state.may_have_late_writes(id, device))
+            });
+        is_last && state.has_wait_ended(id, report.generation, wait.number) && !may_overwrite
     });
     AttachmentAdvice {
         volume_id: volume.0,

@@ -60,7 +60,7 @@ pub struct Mark {
     pub last: Position,
     /// Whether the member knows that it has lost state.
     pub standing: Standing,
-    /// What this member knows of all members, including itself.
+    /// This member's knowledge of all members, including itself.
     pub progress: ProgressTable,
 }
 

@@ -456,8 +456,8 @@ pub struct MemberStatus {
     /// Whether the replica's blocks are still being compared with another replica's, which may reveal more missing
     /// blocks.
     pub comparing: bool,
-    /// Whether this in-sync member blocks the group's startup or its own repair, because it keeps rejecting the requests
-    /// by which the replicas are compared and repaired.
+    /// Whether this in-sync member blocks the group's startup or its own repair, because it keeps rejecting the
+    /// requests by which the replicas are compared and repaired.
     pub refuses: bool,
     /// Number of blocks that the member is known to store but can't read.
     pub damaged_blocks: u64,

@@ -1,7 +1,7 @@
 //! Looks for writes that a group has discarded while this device was away, so that the node can save them before the
 //! replica is overwritten or dropped (rule FD11). The checks of one device run one after the other.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use cairn_api::internal;
@@ -15,7 +15,7 @@ use cairn_proto::time::Time;
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::data::collect_cost;
-use super::limits::CHECK_BYTES_MAX;
+use super::limits::{CHECK_BYTES_MAX, CHECK_READ_ATTEMPTS};
 use super::{DeviceHost, QueuedRequest, ReplicaStore, Task};
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 use crate::store::{StoreError, StoreReply, StoreRequest};
@@ -30,7 +30,7 @@ pub struct WriteCheck {
     pub writes: Vec<Doubt>,
     /// Set if `writes` is incomplete: any write with this version or a higher one may have been discarded too.
     pub unlisted_from: Option<Version>,
-    /// The attachment that has discarded the writes. The group has all writes of this one and of later ones.
+    /// The attachment that has discarded the writes. The group has all writes of later ones.
     pub generation: Generation,
 }
 
@@ -85,7 +85,7 @@ impl WriteCheck {
     /// group would have had no doubt if it had seen that.
     fn wants(&self, run: &Run) -> bool {
         let version = run.state.version;
-        let is_earlier = version.generation() < self.generation;
+        let is_earlier = version.generation() <= self.generation;
         let replaces = |write: &Doubt| version == write.version || (version > write.version && is_earlier);
         let is_listed = self
             .writes
@@ -102,6 +102,21 @@ pub(super) struct Checks {
     queued: VecDeque<WriteCheck>,
     running: Option<RunningCheck>,
     finished: Vec<CheckOutcome>,
+    /// For each check that has failed to read a block, by id: how often it has.
+    failed_reads: BTreeMap<u64, u32>,
+}
+
+impl Checks {
+    /// Counts that check `id` could not read a block. Returns false if it has tried often enough.
+    fn count_failed_read(&mut self, id: u64) -> bool {
+        let count = self.failed_reads.entry(id).or_default();
+        *count += 1;
+        let may_retry = *count < CHECK_READ_ATTEMPTS;
+        if !may_retry {
+            self.failed_reads.remove(&id);
+        }
+        may_retry
+    }
 }
 
 struct RunningCheck {
@@ -223,8 +238,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 };
                 (collect_cost(from, Cursor::END), work)
             }
-            // The read error may pass, and the replica is overwritten as soon as the check has succeeded.
-            (None, None) if running.unreadable > 0 => {
+            // The read error may pass, and the replica is overwritten as soon as the check has succeeded. But a power
+            // cut can also leave a sector unreadable for good, and must need no operator.
+            (None, None) if running.unreadable > 0 && self.checks.count_failed_read(running.check.id) => {
                 let error = format!("{} of their blocks can't be read", running.unreadable);
                 return self.finish_check((running.check, Err(error)));
             }

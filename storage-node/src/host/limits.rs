@@ -99,6 +99,8 @@ pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
 /// Maximum number of bytes that one check for discarded writes reads into memory: twice what its listed writes can
 /// have.
 pub const CHECK_BYTES_MAX: usize = 128 << 20;
+/// Attempts after which a search for discarded writes gives up on the blocks that it can't read. They are 10 s apart.
+pub const CHECK_READ_ATTEMPTS: u32 = 30;
 /// Number of connections that one client (identified by its TLS key) may keep when the device is at its total
 /// connection limit. This is more than a process that exports volumes to VMs needs.
 pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;

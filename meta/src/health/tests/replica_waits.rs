@@ -644,6 +644,7 @@ fn a_newer_replica_is_kept_and_reported_after_it_has_left_the_group() {
 #[test]
 fn device_with_a_newer_replica_can_be_removed_only_after_the_loss_is_accepted() {
     let (mut rig, _) = with_newer_replica();
+    rig.pass(2);
     let check = |rig: &Rig| rig.state().check_has_no_late_writes(|it| *it == device(1));
     assert!(
         check(&rig)
@@ -722,4 +723,20 @@ fn discarded_writes_that_no_snapshot_has_keep_the_base_for_an_increment() {
         seconds
     ));
     assert!(has_usable_bases(&rig, V));
+}
+
+#[test]
+fn joining_device_leaves_and_is_searched_before_the_holder_discards_writes() {
+    let (mut rig, holder) = with_holder();
+    assert_eq!(rig.fixture.configure(1, 1, &[1, 2], &[3]), Ok(None));
+    let seconds = timeout_s(&rig);
+    // The reports have an older epoch, in which device 3 is still a member.
+    assert!(!keep_waiting(
+        &mut rig,
+        &holder,
+        &wait(WaitCause::UndecidedWrites),
+        seconds
+    ));
+    assert_eq!(rig.state().groups()[&GROUP].joining, []);
+    assert_eq!(requested_checks(&mut rig, 3).len(), 1);
 }

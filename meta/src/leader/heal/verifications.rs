@@ -26,7 +26,7 @@ struct Task {
     progress: VerificationProgress,
 }
 
-/// What the verification of one replica waits for.
+/// The obstacle to the verification of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum VerificationState {
     /// Other volumes come first.

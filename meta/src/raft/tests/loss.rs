@@ -12,7 +12,7 @@ const VALUE: u32 = 100;
 /// Longer than an election.
 const ELECTION_MS: u32 = 3000;
 
-/// What the log store of the faulty member finds at its next start.
+/// The state that the log store of the faulty member finds at its next start.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     LastEntryLost,

@@ -7,8 +7,8 @@
 //! 2. b stays away for longer than `rebuild-after`, so the group discards `v`.
 //! 3. b returns, and its resync erases the only copy of `v` without a word.
 //!
-//! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. It may neither
-//! join the group nor be dropped, and its device can't be removed.
+//! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. It may
+//! neither join the group nor be dropped, and its device can't be removed.
 
 use cairn_api::Code;
 use cairn_proto::coverage::{self, Mark};
@@ -195,8 +195,9 @@ impl State {
             && from_group.take_while(|(key, _)| key.0 == id).count() < KEPT_REPLICAS_PER_GROUP_MAX
     }
 
-    /// Records that the replica of group `id` on `device` has acknowledged writes which the group has lost, and takes it
-    /// out of the joining set. A later holder might not find the proof again (rule 72), and would overwrite the replica.
+    /// Records that the replica of group `id` on `device` has acknowledged writes which the group has lost, and takes
+    /// it out of the joining set. A later holder might not find the proof again (rule 72), and would overwrite the
+    /// replica.
     pub(super) fn keep_replica(&mut self, id: GroupId, device: DeviceId) {
         if self.can_keep_replica(id, &device) {
             self.late_writes.last_id += 1;
@@ -210,20 +211,24 @@ impl State {
         self.releases += u64::from(self.late_writes.kept.remove(&(id, device)).is_some());
     }
 
-    /// Adds the writes that `end` discards to the checks of its awaited devices.
+    /// Adds the writes that `end` discards to the checks of its awaited devices, and of the joining ones. These get
+    /// each write too, and their resync would undo it, so they leave the group until they are checked.
     pub(super) fn require_write_checks(&mut self, end: &WaitEnd) {
         let listed: u64 = end.writes.iter().map(|write| u64::from(write.range.count())).sum();
         let newest = end.writes.iter().map(|write| write.version).max();
         let unlisted_from = (listed < end.blocks || newest.is_none()).then(|| newest.unwrap_or(Version::ZERO));
         let group = &self.groups[&end.group];
         // A holder could otherwise create a record for every device of the cluster.
-        let members = end
-            .subject
-            .awaited
-            .iter()
-            .filter(|device| group.listed_devices().any(|it| it == *device));
+        let awaited = end.subject.awaited.iter().copied();
+        let mut members = Vec::from_iter(awaited.filter(|device| group.listed_devices().any(|it| it == device)));
+        // A tenant's own export could otherwise make running devices save blocks at will.
+        let is_trusted = !self.runs_own_exports(&self.volumes[&end.group.volume].tenant);
+        for device in group.joining.clone().into_iter().filter(|_| is_trusted) {
+            self.end_join(end.group, device);
+            members.push(device);
+        }
         let late = &mut self.late_writes;
-        for device in members {
+        for device in &members {
             let earlier = late.checks.remove(&(*device, end.group));
             let (mut writes, earlier_from) = earlier.map(|it| (it.writes, it.unlisted_from)).unwrap_or_default();
             writes.extend(&end.writes);

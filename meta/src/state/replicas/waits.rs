@@ -78,7 +78,8 @@ impl From<WaitCause> for WaitKind {
 }
 
 record! {
-    /// What a group waits for. A later holder that finds the same situation reports the same.
+    /// The cause of a group's wait, and the devices that it awaits. A later holder that finds the same situation
+    /// reports the same.
     pub struct WaitSubject {
         pub kind: WaitKind,
         /// The devices that may have the data, sorted.

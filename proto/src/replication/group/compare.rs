@@ -112,8 +112,8 @@ impl Group {
         if self.stable == Version::ZERO {
             self.compared_above = above;
         }
-        // A group whose wait was ended may have rolled a member back below its own watermark (rule FD8). Until the group
-        // has been served again, some member is missing or has doubts.
+        // A group whose wait was ended may have rolled a member back below its own watermark (rule FD8). Until the
+        // group has been served again, some member is missing or has doubts.
         let has_doubts = |slot: Slot| !self.replicas[slot].doubts.writes().is_empty();
         let is_unsettled = participants != self.in_sync || participants.iter().any(has_doubts);
         let is_outdated = is_unsettled && above.generation() <= cx.views.lineage.views.rewritten;

@@ -436,13 +436,17 @@ impl Group {
         }
         let writes = content.into_writes();
         state.stage = Stage::Writing { left: writes.len() };
-        let found = state.merged.states().map(|block| block.version).max();
-        let base = found.filter(|_| state.reader.op().is_some());
+        let found = (state.range.start()..).zip(state.merged.states().map(|block| block.version));
+        let found = Vec::from_iter(found.filter(|_| state.reader.op().is_some()));
         if self.written_back == 0 {
             cx.notice(Notice::WritesBack { group: self.index });
         }
         for (range, data) in writes {
             self.written_back += u64::from(range.count());
+            let replaced = found
+                .iter()
+                .filter(|(block, _)| (range.start()..range.end()).contains(block));
+            let base = replaced.map(|(_, version)| *version).max();
             if let Some(base) = base.filter(|_| self.write_back_bases.len() < WRITE_BACK_BASES_MAX) {
                 self.write_back_bases.insert(self.next_seq, base);
             }

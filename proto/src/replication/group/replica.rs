@@ -12,6 +12,7 @@ use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::replication::attachment::members::MemberId;
 use crate::replication::limits::{ReplicationLimits, SMALL_COPIES_PER_COPY};
+use crate::replication::wait::WAIT_WRITES_MAX;
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -88,8 +89,8 @@ pub(super) struct Replica {
     pub(super) may_hold_lost_blocks: bool,
     /// Blocks of which the resync has found a version of an earlier generation that is higher than the group's.
     pub(super) higher_blocks: DirtyMap,
-    /// True if one of `higher_blocks` is lost, so that this replica keeps its version (rule FD7).
-    pub(super) has_higher_lost_block: bool,
+    /// The first few of `higher_blocks` that are lost, so that this replica keeps its version (rule FD7).
+    pub(super) higher_lost_blocks: Vec<BlockRange>,
     /// True if this member has timed out on a request to list or read blocks that are to be copied to another member.
     pub(super) unresponsive: bool,
     /// Number of consecutive copy reads from this member that were corrupted in transit.
@@ -176,7 +177,7 @@ impl Replica {
             damaged: DamagedBlocks::default(),
             may_hold_lost_blocks: false,
             higher_blocks: DirtyMap::new(limits.dirty_runs_max),
-            has_higher_lost_block: false,
+            higher_lost_blocks: Vec::new(),
             unresponsive: false,
             corrupt_reads: 0,
             lag_ops: 0,
@@ -251,6 +252,13 @@ impl Replica {
         self.synced_through = Version::ZERO;
         self.copied_blocks = 0;
         self.is_commit_requested = false;
+    }
+
+    /// Records that this replica has a higher version of the lost blocks `range`.
+    pub(super) fn note_higher_lost(&mut self, range: BlockRange) {
+        if self.higher_lost_blocks.len() < WAIT_WRITES_MAX && !self.higher_lost_blocks.contains(&range) {
+            self.higher_lost_blocks.push(range);
+        }
     }
 
     /// Returns true if this joining replica has committed a batch since it became complete. Until then, a crash may

@@ -43,7 +43,11 @@ impl Group {
     /// version of a lost block may be a discarded write, which would replace their good copy (rule FD7).
     pub(super) fn awaited_for_admission(&self, slot: Slot) -> SlotMask {
         let joiner = &self.replicas[slot];
-        if joiner.role != Role::Joining || !joiner.joined || !joiner.has_higher_lost_block || self.lost.is_empty() {
+        if joiner.role != Role::Joining
+            || !joiner.joined
+            || joiner.higher_lost_blocks.is_empty()
+            || self.lost.is_empty()
+        {
             return SlotMask::NONE;
         }
         let compared = match self.phase.comparison() {
@@ -112,6 +116,16 @@ impl Group {
             }
             _ => Vec::new(),
         };
+        if cause == WaitCause::UndecidedWrites {
+            // The lowest version makes an awaited device save whichever version of these blocks it has (rule FD11).
+            let held_back = self
+                .joining
+                .iter()
+                .filter(|slot| !self.awaited_for_admission(*slot).is_empty());
+            let ranges = held_back.flat_map(|slot| &self.replicas[slot].higher_lost_blocks);
+            let version = Version::OF_ORIGIN;
+            writes.splice(..0, ranges.map(|&range| Doubt { range, version }));
+        }
         let blocks = writes.iter().map(|write| u64::from(write.range.count())).sum();
         writes.truncate(WAIT_WRITES_MAX);
         Some(GroupWait {

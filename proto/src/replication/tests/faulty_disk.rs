@@ -752,6 +752,7 @@ fn replacement_with_a_higher_version_of_a_lost_block_waits_for_the_missing_membe
             (wait.cause, wait.awaited),
             (WaitCause::UndecidedWrites, vec![world.devices[B].id])
         );
+        assert_eq!(Vec::from_iter(wait.writes.iter().map(|it| it.range)), [range(BLOCK, 1)]);
         come_back(&mut world, h, B);
         check_healed(&mut world, h);
         assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);

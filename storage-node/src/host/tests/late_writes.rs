@@ -48,7 +48,10 @@ fn check(unlisted_from: Option<Version>) -> WriteCheck {
 
 /// Runs `check` on a store that replies with `listing`, and in which block 400 can't be read.
 fn outcome(check: &WriteCheck, listing: StoreReply) -> Result<Vec<FoundWrite>, String> {
-    let mut world = World::new();
+    outcome_in(&mut World::new(), check, listing)
+}
+
+fn outcome_in(world: &mut World, check: &WriteCheck, listing: StoreReply) -> Result<Vec<FoundWrite>, String> {
     let wanted = std::slice::from_ref(check);
     assert_eq!(world.host.check_writes(world.now, wanted), []);
     world.pass(0);
@@ -112,7 +115,7 @@ fn check_finds_the_blocks_of_a_discarded_write_and_of_its_successors() {
     assert_eq!(found(&check, &[run(10, 3, version(1, 5))]), [(10, 3)]);
     assert_eq!(found(&check, &[run(12, 2, version(1, 6))]), [(12, 2)]);
     assert_eq!(
-        found(&check, &[run(10, 3, version(2, 1)), run(20, 1, version(1, 6))]),
+        found(&check, &[run(10, 3, version(3, 1)), run(20, 1, version(1, 6))]),
         []
     );
     assert_eq!(
@@ -127,7 +130,7 @@ fn a_check_with_a_truncated_list_finds_all_later_writes_of_earlier_holders() {
     let runs = [
         run(20, 1, version(1, 6)),
         run(30, 300, version(1, 8)),
-        run(400, 1, version(2, 1)),
+        run(400, 1, version(3, 1)),
     ];
     assert_eq!(found(&check(Some(version(1, 7))), &runs), [(30, 300)]);
 }
@@ -152,4 +155,17 @@ fn check_fails_if_a_wanted_block_cannot_be_read() {
         let result = outcome(&check(Some(version(1, 7))), StoreReply::Collected { runs, next: None });
         assert_eq!(result, Err("1 of their blocks can't be read".to_string()));
     }
+}
+
+#[test]
+fn check_saves_the_readable_blocks_when_it_has_given_up_on_the_others() {
+    let (mut world, check) = (World::new(), check(Some(version(1, 7))));
+    // A surviving holder may have discarded writes of its own generation.
+    let runs = vec![run(399, 2, version(2, 1))];
+    let listing = StoreReply::Collected { runs, next: None };
+    for _ in 1..crate::host::limits::CHECK_READ_ATTEMPTS {
+        assert!(outcome_in(&mut world, &check, listing.clone()).is_err());
+    }
+    let found = outcome_in(&mut world, &check, listing).unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|it| it.write.range.start())), [399]);
 }

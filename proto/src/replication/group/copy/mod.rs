@@ -320,7 +320,9 @@ impl Group {
                 for other in self.writers().minus(SlotMask::one(source)).iter() {
                     let replica = &mut self.replicas[other];
                     replica.may_hold_lost_blocks |= !compared;
-                    replica.has_higher_lost_block |= replica.higher_blocks.intersects_any(block, |_| true);
+                    if replica.higher_blocks.intersects_any(block, |_| true) {
+                        replica.note_higher_lost(block);
+                    }
                 }
             } else {
                 self.mark_dirty(source, layer, block);

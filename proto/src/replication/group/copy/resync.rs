@@ -160,7 +160,9 @@ impl Group {
             && !cx.has_bug(Planted::ResyncByHighest);
         if is_higher {
             replica.higher_blocks.insert(layer, range);
-            replica.has_higher_lost_block |= is_lost;
+            if is_lost {
+                replica.note_higher_lost(range);
+            }
         }
         if source.content == Content::Damaged && is_lost {
             // No member has a good copy of the block, except perhaps the target.

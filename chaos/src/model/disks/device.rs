@@ -88,7 +88,7 @@ impl World {
             steps.extend(faulty.before_last_batch.map(|_| Step::CorruptPage));
         }
         match faulty.earlier {
-            None if faulty.reverts_left > 0 => steps.push(Step::Remember),
+            None if faulty.reverts_left > 0 => steps.push(Step::SnapshotDisk),
             None => {}
             Some(_) => steps.extend([true, false].map(|is_below_meta| Step::Revert { is_below_meta })),
         }
@@ -102,7 +102,8 @@ impl World {
     /// version of an earlier generation (rule 21).
     pub(super) fn store(&mut self, device: u8, block: Block, is_resync: bool, power: Power) -> bool {
         let old = self.disk(device).block;
-        let is_undone = is_resync && old.version > block.version && !self.holder.has_issued(old.version);
+        let is_undone =
+            is_resync && !block.is_damaged && old.version > block.version && !self.holder.has_issued(old.version);
         if block.supersedes(old) || is_undone {
             self.note_commit(device, (!block.is_damaged).then_some(old));
             let disk = self.disk_mut(device);

@@ -307,14 +307,14 @@ impl World {
         let is_listed = own.version.max(base.version) > above || own.is_damaged || base.is_damaged;
         let is_higher = own.version > base.version && !self.holder.has_issued(own.version);
         let proves_loss = is_listed && is_higher && own.version <= watermark && !self.rewritten.has(device);
-        if proves_loss && self.obeys(Rule::Park) && !self.has_ended(Cause::NewerReplica) {
-            return steps.extend([Step::Park(device), self.end_of(Cause::NewerReplica)]);
+        if proves_loss && self.obeys(Rule::KeepNewer) && !self.has_ended(Cause::NewerReplica) {
+            return steps.extend([Step::KeepNewer(device), self.end_of(Cause::NewerReplica)]);
         }
-        if is_higher && is_undecided && self.obeys(Rule::UndecidedResync) {
+        if is_higher && is_undecided {
             return;
         }
         // A higher version of a lost block may be its last copy, or a write that was discarded long ago.
-        let is_kept = is_higher && base.is_damaged && !own.is_damaged;
+        let is_kept = is_higher && base.is_damaged;
         let may_wait = self.is_member_missing() && !self.has_ended(Cause::UndecidedWrites);
         if is_kept && may_wait && self.obeys(Rule::HigherStandIn) {
             return steps.push(self.end_of(Cause::UndecidedWrites));
@@ -503,8 +503,8 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn park(&mut self, device: u8) {
-        let marks = self.obeys(Rule::MarkParked);
+    pub(super) fn keep_newer(&mut self, device: u8) {
+        let marks = self.obeys(Rule::MarkNewer);
         self.disk_mut(device).is_marked |= marks;
         self.watch.is_loss_reported = true;
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::holder::Cause;
+use super::holder::{Cause, Holder};
 use super::world::{ALL, FIRST, Power, Step, VERSIONS, Version, World};
 use crate::model::promises::device_name;
 
@@ -45,7 +45,7 @@ impl fmt::Display for Harm {
     }
 }
 
-/// What the guest may expect.
+/// The results that the guest's next read may have.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Watch {
     /// The content of each version, named by the version of the guest's write. A write-back repeats earlier content.
@@ -106,7 +106,8 @@ impl Watch {
         Ok(())
     }
 
-    /// The first exception. It does not apply without a faulty disk, and a wait for damaged blocks excuses only errors.
+    /// The exception for a wait that has timed out. It does not apply without a faulty disk, and a wait for damaged
+    /// blocks excuses only errors.
     pub(super) fn timed_out(&mut self, cause: Cause) {
         match cause {
             Cause::DamagedBlocks if self.has_fault => self.may_fail = true,
@@ -115,13 +116,13 @@ impl Watch {
         }
     }
 
-    /// The second exception.
+    /// The exception for a loss that an operator has accepted.
     pub(super) fn accepted_loss(&mut self) -> Result<(), Harm> {
         (self.allowed, self.may_fail) = (ANYTHING, true);
         ensure(self.has_fault, Harm::NeedsOperator)
     }
 
-    /// The third exception, unless meta or the holder has seen a higher count of commits.
+    /// The exception for an unnoticed revert. It applies unless meta or the holder has seen a higher count of commits.
     pub(super) fn reverted(&mut self, is_below_meta: bool, is_below_holder: bool) {
         self.has_fault = true;
         self.depends_on_holder = !is_below_meta && is_below_holder;
@@ -174,13 +175,13 @@ impl World {
     /// may have to be ended, unless a revert was unnoticed. An error has the steps that were taken, each with the state
     /// before it.
     ///
-    /// To save time, this is checked only if `last` has started a holder, or has brought an incomplete member back to
-    /// an idle served group. A holder may start after any step, so that covers all durable states.
+    /// To save time, this is checked only if the holder has just started, or if `last` has brought an incomplete member
+    /// back to an idle served group. A holder may start after any step, so that covers all durable states.
     pub(super) fn check_progress(&self, last: Step) -> Result<(), (Harm, Vec<(World, Step)>)> {
         let holder = &self.holder;
         let is_idle = holder.is_served && holder.open.is_none();
         match last {
-            Step::Attach => {}
+            _ if *holder == Holder::after(self.issued) => {}
             Step::Join(device) if is_idle && self.in_sync.minus(holder.complete).has(device) => {}
             _ => return Ok(()),
         }

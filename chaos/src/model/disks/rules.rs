@@ -1,6 +1,6 @@
 //! A switch for each part of the rules for faulty disks.
 
-use super::search::{CORRUPT_SPARE, CORRUPTION, POWER_CUTS, REVERT, SPARE, Scope, TWO_WRITES};
+use super::search::{CORRUPTION, POWER_CUTS, REVERT, SPARE, Scope, TWO_WRITES};
 
 /// Description of a rule.
 pub struct About {
@@ -10,7 +10,7 @@ pub struct About {
     pub name: &'static str,
     /// A scope in which a promise is broken without it.
     pub scope: Scope,
-    /// What happens without it.
+    /// The harm that follows if the rule is omitted.
     pub left_out: &'static str,
 }
 
@@ -45,7 +45,6 @@ rules! {
     SettleComplete = "FD4-settle", REVERT, "a holder settles the doubts of a member that is not complete";
     UndecidedRead = "FD5", TWO_WRITES, "a block with an undecided write is read";
     UndecidedEjection = "FD5-eject", CORRUPTION, "the missing member is ejected while a write is undecided";
-    UndecidedResync = "FD5-resync", CORRUPT_SPARE, "a stand-in gets a resync copy while a write is undecided";
     DirtyDoubt = "FD5-dirty", CORRUPTION, "a member that returns with a doubt stays complete";
     OpenDoubt = "FD5-open", CORRUPTION, "a member that returns with a doubt still counts for an open write";
     WriteBack = "FD6", CORRUPTION, "a damaged version makes its block lost, even if it was never acknowledged";
@@ -59,6 +58,6 @@ rules! {
     TimeoutEnds = "FD8-timeout", POWER_CUTS, "only an operator ends a wait";
     Rewritten = "FD8-rewritten", REVERT, "watermarks from before the end of a wait still count";
     Renew = "FD8-renew", REVERT, "a holder keeps its generation after a wait has given up its own writes";
-    Park = "FD9", REVERT, "a joining member is overwritten although its watermark proves a loss";
-    MarkParked = "FD9-mark", REVERT, "a parked member is not marked";
+    KeepNewer = "FD9", REVERT, "a joining member is overwritten although its watermark proves a loss";
+    MarkNewer = "FD9-mark", REVERT, "a newer replica is not marked";
 }

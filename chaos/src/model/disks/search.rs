@@ -66,7 +66,7 @@ pub const SPARE: Scope = Scope {
 };
 
 /// The disk may corrupt the copy that fills it.
-pub const CORRUPT_SPARE: Scope = Scope {
+const CORRUPT_SPARE: Scope = Scope {
     name: "corruption of a spare",
     starts_as_spare: true,
     states_max: 500_000,
@@ -220,7 +220,7 @@ fn wander(mut world: World, rng: &mut Rng) -> Option<Vec<Step>> {
 fn weight(step: Step) -> u32 {
     match step {
         Step::CorruptPage | Step::Revert { .. } | Step::TimeOut(_) | Step::AcceptLoss(_) => 1,
-        Step::Corrupt | Step::Remember | Step::Restart | Step::Write | Step::ReadEarly | Step::Read(_) => 2,
+        Step::Corrupt | Step::SnapshotDisk | Step::Restart | Step::Write | Step::ReadEarly | Step::Read(_) => 2,
         Step::Attach | Step::Leave(_) | Step::Store(_, Power::Fails) | Step::Copy(_, Power::Fails) => 3,
         Step::Join(_) | Step::Store(..) | Step::Register { .. } | Step::Watermark(_) => 8,
         _ => 20,

@@ -38,7 +38,7 @@ impl World {
             Step::Compare => "the members are compared again".to_string(),
             Step::Eject(device) => format!("{} is ejected", name(device)),
             Step::Admit(device) => format!("{} is admitted", name(device)),
-            Step::Park(device) => format!("{} is parked", name(device)),
+            Step::KeepNewer(device) => format!("{} is kept as a newer replica", name(device)),
             Step::Settle(device) => format!("the doubts of {} are settled", name(device)),
             Step::Watermark(devices) => {
                 let names: Vec<String> = devices.iter().map(|device| name(device).to_string()).collect();
@@ -48,7 +48,7 @@ impl World {
             Step::AcceptLoss(cause) => format!("an operator ends the wait for {}", awaited(cause)),
             Step::Corrupt => format!("v{} is corrupted on a", self.disk(A).block.version),
             Step::CorruptPage => "a crashes, and the record page of its last batch is corrupted".to_string(),
-            Step::Remember => "the disk of a is copied".to_string(),
+            Step::SnapshotDisk => "the disk of a is copied".to_string(),
             Step::Revert { is_below_meta: true } => "a restarts from the copy, below meta's count".to_string(),
             Step::Revert { is_below_meta: false } => "a restarts from the copy, not below meta's count".to_string(),
             Step::Restart => "a crashes and recovers".to_string(),
@@ -63,6 +63,6 @@ fn awaited(cause: Cause) -> &'static str {
         Cause::DamagedBlocks => "a good copy",
         Cause::UndecidedWrites => "an undecided write",
         Cause::LostCommits => "a witness",
-        Cause::NewerReplica => "a parked member",
+        Cause::NewerReplica => "a newer replica",
     }
 }

@@ -50,7 +50,7 @@ pub(super) enum Step {
     Eject(u8),
     Admit(u8),
     /// The holder finds that a joining member has writes that the group has lost (rule FD9).
-    Park(u8),
+    KeepNewer(u8),
     Settle(u8),
     /// The stable watermark reaches the checkpoints of these devices.
     Watermark(Set),
@@ -63,7 +63,7 @@ pub(super) enum Step {
     /// `a` crashes, and the record page of its last batch is corrupted.
     CorruptPage,
     /// `a` is in the state to which it will revert.
-    Remember,
+    SnapshotDisk,
     /// `a` restarts with an earlier state. Meta's count of its commits lags, so the loss may or may not be below it.
     Revert {
         is_below_meta: bool,
@@ -168,14 +168,14 @@ impl World {
             Step::Compare => next.compare_again(),
             Step::Eject(device) => next.eject(device),
             Step::Admit(device) => next.admit(device)?,
-            Step::Park(device) => next.park(device),
+            Step::KeepNewer(device) => next.keep_newer(device),
             Step::Settle(device) => next.settle(device),
             Step::Watermark(devices) => next.store_watermark(devices),
             Step::TimeOut(cause) => next.time_out(cause),
             Step::AcceptLoss(cause) => next.accept_loss(cause)?,
             Step::Corrupt => next.corrupt(),
             Step::CorruptPage => next.corrupt_page(),
-            Step::Remember => next.remember(),
+            Step::SnapshotDisk => next.remember(),
             Step::Revert { is_below_meta } => next.revert(is_below_meta),
             Step::Restart => next.restart(),
             Step::Register { is_interrupted } => next.register(is_interrupted),

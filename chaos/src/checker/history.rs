@@ -573,7 +573,7 @@ fn groups_of(op: &Op, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Vec<u8> {
 }
 
 /// Statistics of a history check that found no violation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Checked {
     /// Number of blocks with a history.
     pub blocks: usize,

@@ -1,46 +1,57 @@
 //! The operator's part in rule FD8: `cairn volume adopt --accept-loss` for a wait that no device can end any more.
+//!
+//! An accepted loss excuses no stale read: the history is checked as in any other seed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cairn_meta::state::events::EventDetails;
 use cairn_meta::state::replicas::waits::{WaitEnd, WaitKind};
-use cairn_proto::ids::DeviceId;
+use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::time::Time;
 
 use super::actors::{Actor, Input, operator};
+use super::excuses::{LATE_WRITES_DISMISSED, OPERATOR_NEEDED};
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
 /// Interval at which the operator looks at the waits.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The operator's knowledge of the groups that wait for a device.
+#[derive(Default)]
+pub(super) struct Waits {
+    next_poll: Time,
+    /// The volumes for which the leader has ever shown a wait.
+    pub(super) volumes: BTreeSet<VolumeId>,
+}
 
 impl World {
-    /// Accepts the losses that are certain, and dismisses the reports of late writes (rule FD11). Any other wait must
-    /// end without an operator, or the seed fails.
+    /// Accepts the losses that a faulty disk has caused, and dismisses the reports of saved writes (rule FD11). Any
+    /// other wait must end without an operator, or the seed fails.
     pub(super) fn accept_losses(&mut self) -> Result<(), Violation> {
         let now = self.now();
-        if now < self.accept_losses_at {
+        if now < self.waits.next_poll {
             return Ok(());
         }
-        self.accept_losses_at = now + LOOK_INTERVAL;
-        let of_leader = self
-            .slots
-            .range(..Process::OldMeta(0))
-            .find_map(|(_, slot)| match &slot.actor {
-                Some(Actor::Meta(meta)) if meta.is_leader() => {
-                    Some(meta.acceptable_losses(slot.clock.local(now), slot.clock.unix_ms(now)))
-                }
-                _ => None,
-            });
+        self.waits.next_poll = now + POLL_INTERVAL;
+        let has_lost_commits = self.disks.iter().any(|disk| disk.may_have_lost_commits);
+        let mut servers = self.slots.range(..Process::OldMeta(0));
+        let of_leader = servers.find_map(|(_, slot)| match &slot.actor {
+            Some(Actor::Meta(meta)) if meta.is_leader() => {
+                Some(meta.acceptable_losses(slot.clock.local(now), slot.clock.unix_ms(now), has_lost_commits))
+            }
+            _ => None,
+        });
         for mut command in of_leader.unwrap_or_default() {
-            command.waits.retain(|wait| self.is_loss_certain(wait));
-            if !command.waits.is_empty() || !command.late_writes.is_empty() {
+            if !command.waits.is_empty() {
+                self.waits.volumes.insert(command.volume);
+            }
+            command.waits.retain(|wait| has_lost_commits && self.is_futile(wait));
+            let accepts = self.excused.by(OPERATOR_NEEDED, !command.waits.is_empty());
+            if self.excused.by(LATE_WRITES_DISMISSED, !command.late_writes.is_empty()) || accepts {
                 self.note(format_args!("the operator accepts a loss: {command:?}"));
-                let counter = if command.waits.is_empty() {
-                    "dismiss-late-writes"
-                } else {
-                    "accept-loss"
-                };
-                *self.faulting.counts.entry(counter).or_default() += 1;
                 let request = operator::OperatorRequest::Try(Box::new(command.into()));
                 self.deliver(Process::Operator, Input::Operator(request))?;
             }
@@ -48,17 +59,24 @@ impl World {
         Ok(())
     }
 
-    fn is_loss_certain(&self, wait: &WaitEnd) -> bool {
-        let has_lied = |node: u8| self.disks[usize::from(node)].has_lied();
-        let is_useless = |device: &DeviceId| {
+    /// Whether `wait` needs an operator, and none of its devices can bring the data back.
+    fn is_futile(&self, wait: &WaitEnd) -> bool {
+        let is_gone_or_faulty = |device: &DeviceId| {
+            let is_faulty = |node: u8| self.disks[usize::from(node)].may_have_lost_commits;
             let node = self.setup.node_of(device);
-            node.is_none_or(|node| self.losses.gone.contains(&node) || has_lied(node))
+            node.is_none_or(|node| self.losses.gone.contains(&node) || is_faulty(node))
         };
-        match wait.subject.kind {
-            WaitKind::DamagedBlocks | WaitKind::UndecidedWrites => false,
-            WaitKind::LostCommits => wait.subject.awaited.iter().all(is_useless),
-            // The group has already served without these writes. Only a disk that has lied can excuse that.
-            WaitKind::NewerReplica => (0..self.options.nodes).any(has_lied),
-        }
+        wait.subject.kind == WaitKind::LostCommits && wait.subject.awaited.iter().all(is_gone_or_faulty)
+    }
+
+    /// Whether the leader has logged an event about `volume` that `is_wanted` accepts.
+    pub(super) fn has_event(&self, volume: VolumeId, is_wanted: impl Fn(&EventDetails) -> bool) -> bool {
+        let mut events = self.newest_state().into_iter().flat_map(|state| state.events());
+        events.any(|(_, event)| event.volume == Some(volume) && is_wanted(&event.details))
+    }
+
+    /// Whether a wait of `volume` for a missing device has timed out.
+    pub(super) fn has_wait_timed_out(&self, volume: VolumeId) -> bool {
+        self.has_event(volume, |it| matches!(it, EventDetails::WaitTimedOut { .. }))
     }
 }

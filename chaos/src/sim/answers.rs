@@ -9,7 +9,7 @@ use cairn_testkit::rng::Rng;
 
 use super::actors::client::{ClientActor, ClientRequest};
 use super::actors::{Actor, Input};
-use super::excuses::NO_SPACE;
+use super::excuses::{INTACT_REPLICA_REPLACED, NO_SPACE, WAIT_TIMED_OUT};
 use super::guest::{Guest, Plan};
 use super::nemesis::FaultKind;
 use super::process::Process;
@@ -120,6 +120,15 @@ impl World {
             );
             return Ok(());
         }
+        if self.now() < self.bad_disk.quiet_until && self.busy {
+            let turn = Event::Guest {
+                client,
+                volume,
+                session,
+            };
+            self.schedule.at(self.bad_disk.quiet_until, turn);
+            return Ok(());
+        }
         loop {
             let state = &mut self.sessions[session as usize];
             let options = &self.options.volumes[state.volume];
@@ -130,7 +139,8 @@ impl World {
             if done {
                 return Ok(());
             }
-            let Some(plan) = state.guest.plan(options) else {
+            let scripted = self.outages.next_operation(state.volume);
+            let Some(plan) = scripted.or_else(|| state.guest.plan(options)) else {
                 return Ok(());
             };
             let Some(plan) = self.plan_of_device(session as usize, plan) else {
@@ -267,7 +277,11 @@ impl World {
     /// An operation ended with an error: was that allowed?
     fn refused(&mut self, index: usize, number: OpNumber, error: VolumeError) -> Result<(), Violation> {
         if error == VolumeError::Damaged && self.awaits_late_replica(number) && !self.may_be_damaged(number) {
-            self.count_error_until_return();
+            self.count_error_until_return(INTACT_REPLICA_REPLACED);
+            return Ok(());
+        }
+        if error == VolumeError::Damaged && self.follows_timed_out_wait(number) && !self.may_be_damaged(number) {
+            self.count_error_until_return(WAIT_TIMED_OUT);
             return Ok(());
         }
         let kind = format!("{error:?}");

@@ -7,14 +7,17 @@
 //! - The disk is sound from the moment when a volume may have a single replica. Earlier damage stays.
 //! - A device never opens without commits whose loss nobody can notice. An empty device takes its place instead.
 //!
-//! The operator also replaces the disk when its store gives up.
+//! The operator also replaces the disk when its store gives up, or when it has lost writes and holds no replica.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use cairn_meta::state::State;
+use cairn_meta::state::model::Group;
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::CommitSeq;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_proto::time::Time;
 use cairn_storage_node::testing::{MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
 
@@ -35,6 +38,12 @@ const IMAGES_MAX: usize = 8;
 /// Longer than any node is away. A wait for a device ends after `rebuild_after`, and may then lose a write.
 const REBUILD_AFTER: Duration = Duration::from_secs(90);
 
+/// Bits that flip just before a volume is lowered to a single replica, among so many of the last blocks written.
+const LATENT_FLIPS: usize = 16;
+const RECENT_BLOCKS: usize = 64;
+/// Time for which guests are idle after these flips, so that their reads do not repair the damage before the lowering.
+pub(super) const QUIET_SPAN: Duration = Duration::from_secs(12);
+
 /// The faults that corrupt blocks.
 const CORRUPTIONS: [FaultKind; 6] = [
     FaultKind::BitRot,
@@ -52,6 +61,10 @@ pub(super) struct BadDisk {
     images: VecDeque<MemoryDevice>,
     /// Whether a volume may have a single replica, so that no further fault may hit the disk.
     is_spared: bool,
+    /// The time until which guests begin no operation.
+    pub(super) quiet_until: Time,
+    /// Whether the disk is used even if it has lost commits that nobody can notice. The caller then judges the result.
+    pub(super) keeps_unnoticed_losses: bool,
 }
 
 impl BadDisk {
@@ -60,6 +73,8 @@ impl BadDisk {
             rng: Rng::stream(seed, "bad-disk"),
             images: VecDeque::new(),
             is_spared: false,
+            quiet_until: Time::ZERO,
+            keeps_unnoticed_losses: false,
         }
     }
 }
@@ -107,13 +122,27 @@ impl World {
             Some(Actor::Node(actor)) => actor.status().is_some_and(|status| status.failed.is_some()),
             _ => false,
         };
-        if has_failed && self.may_be_unusable(node) {
+        if (has_failed && self.may_be_unusable(node)) || self.is_bad_disk_useless() {
             self.kill(Process::Node(node), false);
             self.replace_bad_disk();
             self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
         }
         self.keep_image();
         self.later(TEND_INTERVAL, Strike::TendBadDisk);
+    }
+
+    /// Whether the faults have ended, and the disk has lost writes and has no replica. It would never get one again.
+    fn is_bad_disk_useless(&self) -> bool {
+        let device = self.setup.device(self.victim());
+        let is_useless = |state: &State| {
+            let is_listed = |group: &Group| {
+                [&group.in_sync, &group.joining, &group.stale]
+                    .iter()
+                    .any(|it| it.contains(&device))
+            };
+            state.devices().get(&device).is_some_and(|it| it.lost_writes) && !state.groups().values().any(is_listed)
+        };
+        !self.faulting.active && self.newest_state().is_some_and(is_useless)
     }
 
     /// Whether `node` has the faulty disk, and a fault may have hit blocks without which its store can't go on.
@@ -144,13 +173,20 @@ impl World {
     /// that the metadata servers have not heard of. A lost write can leave such a log.
     pub(super) fn screen_bad_disk(&mut self, node: u8) {
         let disk = &self.disks[usize::from(node)];
-        let has_lost_unknown_commits = || {
-            let recovered = self.recovered_commit(disk.device.clone());
-            recovered.is_some_and(|commit| (self.known_commit()..disk.durable_commit).contains(&commit))
-        };
-        if disk.is_unusable || (self.options.has_bad_disk() && disk.has_lost_write && has_lost_unknown_commits()) {
+        let is_screened = self.options.has_bad_disk() && disk.has_lost_write && !self.bad_disk.keeps_unnoticed_losses;
+        if disk.is_unusable || (is_screened && self.has_unnoticed_loss()) {
             self.replace_bad_disk();
         }
+    }
+
+    /// Whether the faulty disk has lost commits of which neither the disk nor the metadata servers have a trace.
+    pub(super) fn has_unnoticed_loss(&self) -> bool {
+        let disk = &self.disks[usize::from(self.victim())];
+        let Ok(opened) = self.setup.inspect_device(self.victim(), disk.image_as_read()) else {
+            return false;
+        };
+        let is_unknown = |commit| (self.known_commit()..disk.durable_commit).contains(&commit);
+        opened.recovered_commit().is_some_and(is_unknown) && !opened.has_noticed_lost_commit()
     }
 
     /// Returns the last commit that a store finds on `image` of the faulty disk, or `None` if it refuses the device.
@@ -161,8 +197,10 @@ impl World {
     /// Returns the commit count of the faulty disk in the newest state of the metadata servers.
     fn known_commit(&self) -> CommitSeq {
         let device = self.setup.device(self.victim());
-        let record = self.newest_state().and_then(|state| state.devices().get(&device));
-        record.map_or(CommitSeq(0), |record| record.commit_seq)
+        let states = self.newest_state().into_iter().chain(self.states_at_death.values());
+        let records = states.filter_map(|state| state.devices().get(&device));
+        // The newest state comes first.
+        records.map(|record| record.commit_seq).next().unwrap_or_default()
     }
 
     /// Ends the faults of the disk, because a volume is to have a single replica. Returns false, and changes nothing,
@@ -171,6 +209,12 @@ impl World {
         let node = self.victim();
         if self.may_be_unusable(node) {
             return false;
+        }
+        // The lowering must find and repair the damage that no read has met yet (rule RC6).
+        let has = |feature| self.options.draw.has(feature);
+        if has(Feature::CorruptData) && !has(Feature::CorruptStore) && !self.bad_disk.is_spared {
+            self.bad_disk.quiet_until = self.now() + QUIET_SPAN;
+            (0..LATENT_FLIPS).for_each(|_| self.corrupt_disk(FaultKind::BitRot, RECENT_BLOCKS));
         }
         self.disks[usize::from(node)].disarm();
         self.bad_disk.is_spared = true;
@@ -214,6 +258,7 @@ impl World {
             *self.faulting.counts.entry("disk-reverted").or_default() += 1;
             self.disks[usize::from(node)].revert(self.schedule.now(), image);
             self.bad_disk.images.clear();
+            self.recoveries.seen.listings.remove(&node);
         }
     }
 

@@ -55,7 +55,9 @@ pub struct Totals {
     pub dearest: (u64, u64),
 }
 
-impl Totals {
+impl Tally for Totals {
+    type Outcome = Report;
+
     fn add(&mut self, report: Report) {
         let stats = &report.stats;
         self.seeds += 1;
@@ -93,14 +95,6 @@ impl Totals {
         if report.broken.is_some() {
             self.failed.push(report);
         }
-    }
-}
-
-impl Tally for Totals {
-    type Outcome = Report;
-
-    fn add(&mut self, report: Report) {
-        Totals::add(self, report);
     }
 
     fn failures(&self) -> usize {

@@ -11,12 +11,15 @@ use cairn_client::fencing::api::{DeviceState, PlugPolicy};
 use cairn_client::volume::api::VolumeReply;
 use cairn_meta::state::command::{ChangeSettings, Command, EvictVolume, VolumeRef};
 use cairn_meta::state::guests::Guests;
+use cairn_proto::ids::ClusterIncarnation;
+use cairn_proto::ids::GuestName;
 use cairn_proto::ids::{Family, VolumeId};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::actors::client::ClientRequest;
 use super::actors::{Input, operator};
+use super::excuses::FENCED_AFTER_RECOVERY;
 use super::faulting::Strike;
 use super::guest::Plan;
 use super::process::Process;
@@ -24,6 +27,8 @@ use super::world::{SessionPhase, World};
 use crate::checker::history::{OpKind, OpNumber, Violation};
 use crate::checker::pattern::SECTORS_PER_BLOCK;
 
+/// More sessions than any seed has.
+const SESSIONS_MAX: usize = 4096;
 /// The setting `dead-after`.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 /// A guest lives for sure if it was never silent for so long. The rest of `DEAD_AFTER` is for late heartbeats.
@@ -59,6 +64,8 @@ struct Migration {
 #[derive(Default)]
 struct Seen {
     record: Guests,
+    /// The incarnation of the metadata that had this record.
+    incarnation: ClusterIncarnation,
     /// The last guest that had the disk.
     last: Option<usize>,
     /// Its last sign of life, and whether meta may have believed it dead at some time in this turn.
@@ -82,7 +89,8 @@ pub(super) struct Devices {
     /// Operations that may have been done as probes.
     probes: BTreeSet<OpNumber>,
     evicted: BTreeSet<VolumeId>,
-    applied: u64,
+    /// The newest state of the metadata servers that was checked: its incarnation and its log index.
+    applied: (ClusterIncarnation, u64),
     seen: BTreeMap<VolumeId, Seen>,
 }
 
@@ -98,7 +106,7 @@ impl Devices {
             migrations: BTreeMap::new(),
             probes: BTreeSet::new(),
             evicted: BTreeSet::new(),
-            applied: 0,
+            applied: Default::default(),
             seen: BTreeMap::new(),
         }
     }
@@ -133,7 +141,10 @@ impl Devices {
 }
 
 fn owner_in(record: &Guests) -> Option<usize> {
-    record.named()?.description.strip_prefix("guest-")?.parse().ok()
+    let owner = record.named()?;
+    let described = owner.description.strip_prefix("guest-").and_then(|it| it.parse().ok());
+    // A recovery of the metadata keeps only the guest's name.
+    described.or_else(|| (0..SESSIONS_MAX).find(|it| GuestName::of_id(&format!("guest-{it}")) == owner.name))
 }
 
 /// The platform.
@@ -143,7 +154,7 @@ impl World {
             return Ok(());
         }
         let dead_after_ms = Some(DEAD_AFTER.as_millis() as u64);
-        self.ask_once(
+        self.try_command(
             ChangeSettings {
                 dead_after_ms,
                 ..Default::default()
@@ -155,7 +166,7 @@ impl World {
         self.run_until(DEAD_AFTER, is_set).map(drop)
     }
 
-    fn ask_once(&mut self, command: Command) -> Result<(), Violation> {
+    fn try_command(&mut self, command: Command) -> Result<(), Violation> {
         self.deliver(
             Process::Operator,
             Input::Operator(operator::OperatorRequest::Try(Box::new(command))),
@@ -291,10 +302,11 @@ impl World {
             let volume = self.sessions[guest].volume;
             match self.devices.rng.below(400) {
                 0 => {
-                    let turn = self.devices.seen[&named.volume].record.turn;
+                    let seen = self.devices.seen.get(&named.volume);
+                    let turn = seen.map(|seen| seen.record.turn).unwrap_or_default();
                     self.devices.evicted.insert(named.volume);
                     self.count_device("device-evicted");
-                    self.ask_once(
+                    self.try_command(
                         EvictVolume {
                             volume: VolumeRef::Id(named.volume),
                             turn,
@@ -429,7 +441,15 @@ impl World {
             return Ok(());
         }
         let named = self.names.guests[session];
-        if owner_in(&self.devices.seen[&named.volume].record) != Some(named.first_session) {
+        let seen = self.devices.seen.get(&named.volume);
+        let is_outlived = || {
+            self.recoveries
+                .seen
+                .is_outlived(named.volume, self.sessions[session].generation)
+        };
+        if seen.and_then(|seen| owner_in(&seen.record)) != Some(named.first_session)
+            || self.excused.by(FENCED_AFTER_RECOVERY, is_outlived())
+        {
             return Ok(());
         }
         Err(self.broken(
@@ -439,7 +459,11 @@ impl World {
     }
 
     pub(super) fn watch_guests(&mut self) -> Result<(), Violation> {
-        let newer = self.meta_states().find(|(applied, _)| *applied > self.devices.applied);
+        let mut states = self
+            .meta_states()
+            .map(|(applied, state)| ((state.incarnation(), applied), state));
+        let newer = states.find(|(applied, _)| *applied > self.devices.applied);
+        drop(states);
         let Some((applied, state)) = newer else { return Ok(()) };
         let records = Vec::from_iter(state.volumes().iter().map(|(id, it)| (*id, it.guests.clone())));
         self.devices.applied = applied;
@@ -447,11 +471,15 @@ impl World {
             let mut seen = self.devices.seen.remove(&id).unwrap_or_default();
             seen.was_silent |= record.is_displaced || self.now() >= seen.alive_at + SILENCE_MIN;
             seen.longest_silence = seen.longest_silence.max(self.now().saturating_since(seen.alive_at));
-            if record.turn.0 == seen.record.turn.0 + 1 {
+            // A recovery starts a new turn for the guest that it finds on the devices.
+            let is_recovered = std::mem::replace(&mut seen.incarnation, applied.0) != applied.0;
+            if is_recovered {
+                seen.last = owner_in(&record);
+            } else if record.turn.0 == seen.record.turn.0 + 1 {
                 self.check_grant(&seen, &record)?;
                 self.check_grant_to_vm(&seen, &record)?;
             }
-            if record.turn != seen.record.turn {
+            if record.turn != seen.record.turn && !is_recovered {
                 (seen.last, seen.alive_at, seen.was_silent) = (owner_in(&record), self.now(), false);
                 seen.longest_silence = Duration::ZERO;
             } else if seen.record.is_displaced && !record.is_displaced && record.guest.is_some() {

@@ -1,6 +1,6 @@
 //! A node's simulated disk: in-memory storage with latency and injectable faults.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use cairn_proto::buffer::BlockBuf;
@@ -67,12 +67,16 @@ pub struct Disk {
     lie: Option<(Lie, bool)>,
     /// The place whose content the next read of a guest's block returns, or if true, the next read of another block.
     misdirected_read: Option<(DeviceBlock, bool)>,
+    /// The wrong content that the next read of each of these blocks returns, unless it is written first.
+    misread_blocks: BTreeMap<DeviceBlock, [u8; BLOCK_BYTES]>,
     /// Blocks that can't be read until they are written again.
     bad_blocks: BTreeSet<DeviceBlock>,
     /// Whether a fault may have hit the store's own blocks.
     lied: bool,
     /// Whether it has dropped a write that it had completed, or a part of one.
     pub has_lost_write: bool,
+    /// Whether a fault may have cost it commits, or has cost those of a disk that it has replaced.
+    pub may_have_lost_commits: bool,
     /// Whether its store has refused it, or has given up.
     pub is_unusable: bool,
     /// When it last returned to an earlier state.
@@ -113,9 +117,11 @@ impl Disk {
             written: VecDeque::new(),
             lie: None,
             misdirected_read: None,
+            misread_blocks: BTreeMap::new(),
             bad_blocks: BTreeSet::new(),
             lied: false,
             has_lost_write: false,
+            may_have_lost_commits: false,
             is_unusable: false,
             reverted_at: None,
             had_read_errors: false,
@@ -149,6 +155,7 @@ impl Disk {
             let blocks = (at.0..).zip(buffers.iter().flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES)));
             for (place, block) in blocks {
                 self.bad_blocks.remove(&DeviceBlock(place));
+                self.misread_blocks.remove(&DeviceBlock(place));
                 // Zeroes that are written ahead would displace all else.
                 if block[..SECTOR_BYTES] != [0; SECTOR_BYTES] {
                     self.written.push_back(DeviceBlock(place));
@@ -178,7 +185,7 @@ impl Disk {
         if let Some(fault) = self.lie_about(token) {
             return Some(self.device.complete_with(token, fault, &mut self.prng));
         }
-        if self.misdirected_read.is_some() || !self.bad_blocks.is_empty() {
+        if self.misdirected_read.is_some() || !self.bad_blocks.is_empty() || !self.misread_blocks.is_empty() {
             return Some(self.complete_badly(token));
         }
         Some(self.device.complete(token))
@@ -201,6 +208,13 @@ impl Disk {
                 result: Ok(content),
                 ..self.device.complete(token)
             }
+        } else if places.clone().any(|place| self.misread_blocks.contains_key(&place)) {
+            let wrong_or_right = |place| self.misread_blocks.remove(&place).unwrap_or(*self.device.peek(place));
+            let content = Vec::from_iter(places.map(wrong_or_right));
+            return DiskCompletion {
+                result: Ok(BlockBuf::from_blocks(content.iter()).freeze()),
+                ..self.device.complete(token)
+            };
         } else {
             return self.device.complete(token);
         };
@@ -212,7 +226,7 @@ impl Disk {
     fn note_harm(&mut self, at: DeviceBlock) {
         match content_of(self.device.peek(at)) {
             Some(content) => self.harmed.push(content),
-            None => self.lied = true,
+            None => (self.lied, self.may_have_lost_commits) = (true, true),
         }
     }
 
@@ -234,6 +248,18 @@ impl Disk {
         self.device.poke(at, &mixed);
     }
 
+    /// Replaces the content of the block `at`, as a lost or misdirected write does.
+    pub fn overwrite(&mut self, at: DeviceBlock, content: &[u8; BLOCK_BYTES]) {
+        self.note_harm(at);
+        self.device.poke(at, content);
+    }
+
+    /// Makes the next read of the block `at` return the content at `from`.
+    pub fn misdirect_read_of(&mut self, at: DeviceBlock, from: DeviceBlock) {
+        self.note_harm(at);
+        self.misread_blocks.insert(at, *self.device.peek(from));
+    }
+
     /// Makes reads of the block `at` fail until it is written again.
     pub fn spoil_sector(&mut self, at: DeviceBlock) {
         self.note_harm(at);
@@ -251,6 +277,15 @@ impl Disk {
         self.lie = Some((lie, of_store));
     }
 
+    /// Returns a copy of the device with the content that the next reads return.
+    pub fn image_as_read(&self) -> MemoryDevice {
+        let mut image = self.device.clone();
+        self.misread_blocks
+            .iter()
+            .for_each(|(at, content)| image.poke(*at, content));
+        image
+    }
+
     /// Withdraws the faults that wait for the next write or read.
     pub fn disarm(&mut self) {
         (self.lie, self.misdirected_read) = (None, None);
@@ -259,7 +294,7 @@ impl Disk {
     /// Replaces its content with the earlier `image`. No process may use the disk.
     pub fn revert(&mut self, now: Time, image: MemoryDevice) {
         self.device = image;
-        self.reverted_at = Some(now);
+        (self.reverted_at, self.may_have_lost_commits) = (Some(now), true);
         self.durable_commit = CommitSeq(0);
         let end = self.device.geometry().blocks;
         self.written.retain(|at| at.0 < end);
@@ -270,9 +305,10 @@ impl Disk {
         (self.lied, self.has_lost_write, self.is_unusable) = (false, false, false);
         self.durable_commit = CommitSeq(0);
         self.bad_blocks.clear();
+        self.misread_blocks.clear();
     }
 
-    /// Whether it has lied about a write, or a fault has hit the store's own blocks. Its store may then refuse it, or
+    /// Whether a fault has hit the store's own blocks. Its store may then refuse it, or
     /// miss the end of its log.
     pub fn has_lied(&self) -> bool {
         self.lied
@@ -318,7 +354,11 @@ impl Disk {
             }
         };
         self.lie = None;
-        (self.lied, self.has_lost_write) = (true, true);
+        // A write with data may have its log record beside it.
+        let has_record = blocks.iter().any(|block| content_of(block).is_none());
+        if of_store || has_record || matches!(lie, Lie::Onto(_)) {
+            (self.lied, self.has_lost_write, self.may_have_lost_commits) = (true, true, true);
+        }
         self.harmed.extend(written.into_iter().chain(lost));
         Some(fault)
     }

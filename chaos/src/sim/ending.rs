@@ -10,10 +10,11 @@ use cairn_proto::ids::{Generation, GroupId, VolumeId};
 use cairn_proto::replication::MemberRole;
 
 use super::actors::Actor;
-use super::excuses::DAMAGE_REMAINS;
+use super::excuses::{DAMAGE_REMAINS, DAMAGE_UNREAD, OPEN_WRITE_DAMAGED};
 use super::inspect::{Held, Inspected, difference};
 use super::options::Ending;
 use super::process::Process;
+use super::swarm::Feature;
 use super::world::{SessionPhase, World};
 use crate::checker::history::Violation;
 
@@ -201,7 +202,15 @@ impl World {
     /// How many replicas of a group could stand apart: in so many failure domains there is a node that runs, and has
     /// one or may be given one.
     pub(super) fn places(&self, state: &State, there: &[u8]) -> usize {
-        let able = (0..self.options.nodes).filter(|node| there.contains(node) || self.may_hold(state, *node));
+        // A device that has lost writes keeps its replicas, and gets no new ones.
+        let is_sound = |node: u8| {
+            state
+                .devices()
+                .get(&self.setup.device(node))
+                .is_none_or(|it| !it.lost_writes)
+        };
+        let may_get_one = |node: u8| self.may_hold(state, node) && is_sound(node);
+        let able = (0..self.options.nodes).filter(|node| there.contains(node) || may_get_one(*node));
         let domains: BTreeSet<u8> = able.map(|node| self.domain(node)).collect();
         domains.len()
     }
@@ -274,6 +283,7 @@ impl World {
                 };
                 let held = match entry.held(group) {
                     Ok(held) => held,
+                    Err(_) if self.has_latent_index_damage(node, group) => continue,
                     Err(words) => return Ok(Some(format!("group {group} on node-{node}: {words}"))),
                 };
                 if let Some(words) = self.views_differ(node, group, entry, &held) {
@@ -283,7 +293,10 @@ impl World {
                     None => first = Some((node, held)),
                     Some((other, first)) => {
                         let rotten = |node: u8| self.options.rot && node == self.victim();
-                        let is_open = |chunk, block| self.nobody_was_told_of(group.volume, chunk, block);
+                        let is_open = |chunk, block| {
+                            let is_open = self.is_unacknowledged_write_harmed(group.volume, chunk, block);
+                            self.excused.by(OPEN_WRITE_DAMAGED, is_open)
+                        };
                         if let Some(words) = difference((first, rotten(*other)), (&held, rotten(node)), is_open) {
                             return Ok(Some(format!("group {group} on node-{other} and node-{node}: {words}")));
                         }
@@ -292,6 +305,14 @@ impl World {
             }
         }
         Ok(None)
+    }
+
+    /// Whether a fault may have hit the index of `group` on `node`, and neither a request nor a scrub has met it yet.
+    fn has_latent_index_damage(&self, node: u8, group: GroupId) -> bool {
+        let host = self.host_of(Process::Node(node));
+        let is_unknown = host.is_some_and(|host| !host.store().is_index_lost(group));
+        let is_latent = self.may_be_unusable(node) && is_unknown && !self.options.draw.has(Feature::Scrub);
+        self.excused.by(DAMAGE_UNREAD, is_latent)
     }
 
     /// Describes damage that a node knows of, and that must still be repaired.

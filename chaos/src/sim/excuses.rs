@@ -15,7 +15,7 @@ use super::swarm::Reason;
 pub struct Excuse {
     /// The name of its counter.
     pub name: &'static str,
-    /// What is accepted, and for which blocks.
+    /// The outcome that is accepted, and its blocks.
     pub what: &'static str,
     /// For how long.
     pub when: &'static str,
@@ -69,14 +69,62 @@ excuses! {
         when: "until the replaced device has been back for 30 s",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
-            quote: "| only damaged copies of a block | reads of that block | the same. The reads then fail |",
+            quote: "the same. The reads then fail",
         },
+    };
+    WAIT_TIMED_OUT = Excuse {
+        name: "wait-timed-out",
+        what: "an I/O error for a block that is corrupted on the faulty disk, after the wait for a device has timed out",
+        when: "until all nodes have been back for 30 s",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "the same. The reads then fail",
+        },
+    };
+    OPERATOR_NEEDED = Excuse {
+        name: "operator-needed",
+        what: "a wait that only `--accept-loss` ends, in a seed in which a disk may have lost commits. No stale read",
+        when: "once each awaited device is gone, or is that disk",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "only with `cairn volume adopt VOLUME --accept-loss`",
+        },
+    };
+    LATE_WRITES_DISMISSED = Excuse {
+        name: "late-writes-dismissed",
+        what: "a report of saved writes, or after a loss of commits of a kept replica. No stale read",
+        when: "until the operator dismisses it, within 2 s",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "If that device returns, its node [saves the blocks as files]",
+        },
+    };
+    FENCED_AFTER_RECOVERY = Excuse {
+        name: "fenced-after-recovery",
+        what: "an error for a block device that keeps its disk, if the recovered servers have granted it to another holder",
+        when: "until the device has a grant of the recovered servers (rule 66)",
+        reason: Reason::Guide {
+            page: "operate/lost-metadata.md",
+            quote: "A guest that was granted access by an old server can get I/O errors",
+        },
+    };
+    ORIGIN_HOLDER_DEAD = Excuse {
+        name: "origin-holder-dead",
+        what: "I/O of a clone that waits, because the dead holder of its origin has not told the devices of a snapshot",
+        when: "for 80 s after all faults have ended",
+        reason: Reason::Gap("The guide does not say that a clone waits until meta is sure of that death."),
     };
     DAMAGE_REMAINS = Excuse {
         name: "damage-remains",
         what: "known damage of a block that only the faulty device had, in a volume in which such a read has failed",
         when: "to the end of the seed",
         reason: BLOCK_LOST,
+    };
+    DAMAGE_UNREAD = Excuse {
+        name: "damage-unread",
+        what: "a damaged index page on the faulty disk, of which its store does not know",
+        when: "to the end of a seed without scrub",
+        reason: Reason::Contradiction("Nothing has read that page since the fault."),
     };
     COPY_HARMED = Excuse {
         name: "copy-harmed",
@@ -110,9 +158,12 @@ excuses! {
     };
     SLOW_WITH_ONE_FAULT = Excuse {
         name: "slow-with-one-fault",
-        what: "an operation that takes more than a second although only one node is at fault",
-        when: "for 5 s, and until the ejection if the volume can then continue with a single replica",
-        reason: Reason::Gap("The guide promises no wait at all. The checker can't tell which an attach causes."),
+        what: "an operation that takes 100 ms longer than the seed's latencies explain, with only one node at fault",
+        when: "for 5 s after an attach or a growth, or until the ejection if the volume can then continue with a single replica",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "I/O on an attached volume never waits for a single replica",
+        },
     };
 }
 

@@ -103,9 +103,9 @@ impl World {
         !self.options.has_bad_disk() && self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
     }
 
-    /// Whether what the device that lies has damaged of a block may be a write that nobody was ever told of: then the
-    /// others have something older, and the block stays damaged until it is written anew.
-    pub(super) fn nobody_was_told_of(&self, volume: VolumeId, chunk: u32, block: u32) -> bool {
+    /// Whether the faulty disk has damaged a write of this block that was never acknowledged. The other replicas may
+    /// then have older content, and the block stays damaged until it is overwritten.
+    pub(super) fn is_unacknowledged_write_harmed(&self, volume: VolumeId, chunk: u32, block: u32) -> bool {
         let block = u64::from(chunk) * u64::from(BLOCKS_PER_CHUNK) + u64::from(block);
         let mut harmed = self.disks[usize::from(self.victim())].harmed.iter();
         harmed.any(|content| {

@@ -20,6 +20,12 @@ const STATUS_POLL: Duration = Duration::from_secs(1);
 impl World {
     /// Checks that the status reports degraded groups exactly if there are any, and no problem without a lasting cause.
     pub(super) fn check_health(&mut self) -> Result<(), Violation> {
+        // A holder's report on its own volume is trusted, so the status can't be right while the holder lies.
+        for slot in self.slots.values_mut() {
+            if let Some(Actor::Meta(meta)) = &mut slot.actor {
+                meta.end_lies();
+            }
+        }
         self.await_error_checks()?;
         self.await_promise(
             "health reports the nodes that are down, and no others",

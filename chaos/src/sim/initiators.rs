@@ -117,7 +117,7 @@ impl Options {
         });
         let unreliable = self.network;
         self.use_size();
-        (self.initiators, self.size, self.model_store) = (true, false, true);
+        (self.initiators, self.size) = (true, false);
         self.metas = *rng.pick(&[1, 1, 1, 3]);
         self.clients = *rng.pick(&[2, 2, 2, 3]);
         self.tiny_limits = rng.permille(300);

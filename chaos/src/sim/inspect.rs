@@ -102,6 +102,11 @@ impl Inspected {
         }
     }
 
+    /// Whether production's store has found a corrupt record at the end of its log (rule FD1).
+    pub fn has_noticed_lost_commit(&self) -> bool {
+        matches!(self, Inspected::Device(opened) if opened.store.counters().lost_at_open > 0)
+    }
+
     /// The highest generation of a volume that it remembers.
     pub fn seal_of(&self, volume: VolumeId) -> Generation {
         match self {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_meta::state::events::EventDetails;
 use cairn_proto::ids::VolumeId;
 
-use super::excuses::INTACT_REPLICA_REPLACED;
+use super::excuses::Excuse;
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::OpNumber;
@@ -37,10 +37,20 @@ impl World {
         })
     }
 
-    /// Counts a failed read of a block that a replaced device still has. Unlike an error of the kind `Damaged`, it does
+    /// Whether operation `number` needs a block whose newest content is corrupted, after the wait for a device has
+    /// timed out, and before all nodes have been back for long.
+    pub(super) fn follows_timed_out_wait(&self, number: OpNumber) -> bool {
+        let op = self.history.op(number);
+        let is_there = |node: u8| self.losses.gone.contains(&node) || self.has_long_been_back(node);
+        self.is_newest_corrupted(op.volume, &op.blocks())
+            && self.has_wait_timed_out(op.volume)
+            && !(0..self.options.nodes).all(is_there)
+    }
+
+    /// Counts a failed read of a block that a missing device still has. Unlike an error of the kind `Damaged`, it does
     /// not allow any damage to remain at the end of the seed.
-    pub(super) fn count_error_until_return(&mut self) {
-        self.excused.by(INTACT_REPLICA_REPLACED, true);
+    pub(super) fn count_error_until_return(&mut self, excuse: Excuse) {
+        self.excused.by(excuse, true);
         *self.errors.entry("DamagedUntilReturn".to_string()).or_default() += 1;
     }
 

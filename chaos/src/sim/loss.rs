@@ -208,12 +208,19 @@ impl World {
                 .highest_quorum(id.volume)
                 .and(state.volumes().get(&id.volume))
             {
-                Some(changing) if changing.replica_change.is_some() => return false,
                 Some(changed) => changed,
                 None => &volume.created.volume,
             };
             let replicas = usize::from(volume.replicas);
             let quorum = usize::from(volume.write_quorum);
+            if volume.replica_change.is_some() {
+                // During a change, the members that are left must be a write quorum under the old and the new values.
+                let left = group.in_sync.iter().filter_map(|member| self.setup.node_of(member));
+                let left = left.filter(|node| !self.losses.holds(Process::Node(*node)) && !nodes.contains(node));
+                let highest = self.changes.highest_quorum(id.volume).unwrap_or_default();
+                let left = left.count();
+                return left + 1 >= group.in_sync.len() && left >= usize::from(highest).max(2);
+            }
             let on: Vec<u8> = group
                 .in_sync
                 .iter()

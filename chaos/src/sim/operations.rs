@@ -148,15 +148,15 @@ mod tests {
             return;
         }
         let mut emptied = 0;
-        for seed in 1..=12 {
+        for seed in 1..=60 {
             let (report, _) = run(with_an_operator(seed), Keep::Hash);
             assert!(report.broken.is_none(), "{}: {:?}", report.seed, report.broken);
             assert!(count(&report, "add-node") <= 1, "there is but one to add");
             emptied += count(&report, "emptied").min(count(&report, "filled"));
+            if emptied >= 2 {
+                return;
+            }
         }
-        assert!(
-            emptied >= 2,
-            "an added node took the replicas of a drained one {emptied} times"
-        );
+        panic!("an added node took the replicas of a drained one {emptied} times");
     }
 }

@@ -347,8 +347,8 @@ impl Options {
             Feature::DiskGrowth => self.disks_grow = true,
             Feature::ReplicaChanges => self.change_replicas(),
             Feature::Upgrade => self.upgrade = true,
-            // These act when the cluster is set up.
-            Feature::MissingReplica | Feature::Scrub => {}
+            // The set-up of the cluster and the users of snapshots look these up in the draw.
+            Feature::MissingReplica | Feature::Scrub | Feature::Locks => {}
             Feature::LastingPartition => self.use_lasting_partition(),
         }
     }

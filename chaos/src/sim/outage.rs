@@ -3,26 +3,31 @@
 //! The members that return first then differ most from the one that is missing. If the seed has a faulty disk, it fails
 //! at that moment. Random faults rarely coincide like this, but a real power cut makes them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_testkit::rng::Rng;
 
 use super::faulting::Strike;
+use super::guest::Plan;
 use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
 use super::swarm::Feature;
 use super::world::World;
+use crate::checker::history::OpKind;
 
 /// Time within which the hosts that are not late start.
 const BOOT_MAX: Duration = Duration::from_millis(500);
+/// Number of its last writes that a guest reads when it boots.
+const BOOT_READS: usize = 4;
 
 /// The steps of an outage after its beginning.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
     /// The node of the faulty disk restarts, so that the metadata servers record its commit count.
     Register,
-    /// The guests submit all that they may.
+    /// The guests write, and submit all else that they may.
     Burst,
     /// The power fails.
     Cut,
@@ -33,6 +38,8 @@ pub(super) struct Outages {
     rng: Rng,
     /// The nodes that were stopped for the outage that is about to come. Empty if none is.
     lagging: Vec<u8>,
+    /// The operations with which the guests of each volume continue, before they draw their own again.
+    scripted: BTreeMap<usize, Vec<Plan>>,
 }
 
 impl Outages {
@@ -40,7 +47,13 @@ impl Outages {
         Outages {
             rng: Rng::stream(seed, "outages"),
             lagging: Vec::new(),
+            scripted: BTreeMap::new(),
         }
+    }
+
+    /// Returns the next operation of a guest of `volume`, if an outage prescribes it.
+    pub(super) fn next_operation(&mut self, volume: usize) -> Option<Plan> {
+        self.scripted.get_mut(&volume)?.pop()
     }
 }
 
@@ -63,7 +76,7 @@ impl World {
         let mut others = self.sound_nodes();
         let rng = &mut self.outages.rng;
         // With two nodes frozen, a write may reach only the faulty disk.
-        let count = others.len().min(*rng.pick(&[1, 1, 1, 2]));
+        let count = others.len().min(*rng.pick(&[1, 1, 2]));
         self.outages.lagging = (0..count)
             .map(|_| others.swap_remove(rng.index(others.len())))
             .collect();
@@ -90,6 +103,10 @@ impl World {
             }
             Step::Burst => {
                 for index in self.open_sessions() {
+                    let volume = self.sessions[index].volume;
+                    let (first, count) = self.options.volumes[volume].regions[0];
+                    let write = Plan::write(first + self.outages.rng.below(count), 1);
+                    self.outages.scripted.insert(volume, vec![write]);
                     self.wake_guest(
                         Process::Client(self.sessions[index].client),
                         self.sessions[index].handle,
@@ -97,7 +114,10 @@ impl World {
                 }
                 let disk = self.options.disk;
                 let write = self.options.network.delay * 2 + disk.latency + disk.flush_latency;
-                let pause = self.outages.rng.span(write / 2, write * 4);
+                // After an idle moment a device confirms its last batch. Damage to that batch is then no doubt (rule
+                // FD6).
+                let idle = Duration::from_millis(*self.outages.rng.pick(&[0, 0, 250]));
+                let pause = idle + self.outages.rng.span(write / 2, write * 4);
                 self.later(pause, Strike::Outage(Step::Cut));
             }
             Step::Cut => self.cut_power(),
@@ -111,11 +131,13 @@ impl World {
         let rng = &mut self.outages.rng;
         let late = (!candidates.is_empty()).then(|| Process::Node(*rng.pick(&candidates)));
         let absence = Duration::from_secs(*rng.pick(&[2, 8, 15, 25]));
-        let (hits_clients, hits_meta) = (rng.permille(850), rng.permille(400));
+        // Some outages hit only the late node and the lagging ones. The others keep their watermarks (rule FD7).
+        let hits_all = rng.permille(750);
+        let (hits_clients, hits_meta) = (hits_all && rng.permille(850), hits_all && rng.permille(400));
         self.note(format_args!("the power fails, and {late:?} returns after {absence:?}"));
         for process in self.processes() {
             let is_hit = match process {
-                Process::Node(_) => true,
+                Process::Node(node) => hits_all || Some(process) == late || lagging.contains(&node),
                 Process::Client(_) => hits_clients,
                 _ => false,
             };
@@ -124,12 +146,23 @@ impl World {
             }
         }
         self.fail_disk_with_power();
+        self.plan_boot_reads();
         // The metadata servers come last, because the fault of the disk depends on what they know.
         for index in (0..self.options.metas).filter(|_| hits_meta) {
             self.power_off(Process::Meta(index), Duration::ZERO);
         }
         for node in lagging {
             self.later(Duration::ZERO, Strike::Thaw(Process::Node(node)));
+        }
+    }
+
+    /// Has the guests read what they wrote last, before they can overwrite the evidence of a loss.
+    fn plan_boot_reads(&mut self) {
+        for (index, volume) in self.volumes.iter().enumerate() {
+            let latest = self.history.ops().iter().rev();
+            let writes = latest.filter(|op| (op.volume, op.kind) == (volume.created.id, OpKind::Write));
+            let reads = writes.take(BOOT_READS).map(|op| Plan::read(op.blocks().start, 1));
+            self.outages.scripted.insert(index, reads.collect());
         }
     }
 
@@ -146,15 +179,25 @@ impl World {
             self.revert_disk();
         } else if corrupts {
             for _ in 0..self.outages.rng.within(1, 3) {
-                let recent = *self.outages.rng.pick(&[1, 4, 32]);
+                let recent = *self.outages.rng.pick(&[1, 1, 4, 32]);
                 self.corrupt_disk(FaultKind::BitRot, recent);
             }
         }
     }
 
-    /// Returns the nodes that are in the cluster, except the one that has the faulty disk if there is one.
+    /// Returns the nodes that share a group with the node that may have a faulty disk, or else all other nodes.
     fn sound_nodes(&self) -> Vec<u8> {
+        let faulty = self.setup.device(self.victim());
+        let mut groups = self
+            .newest_state()
+            .into_iter()
+            .flat_map(|state| state.groups().values());
+        let shared = groups.find(|group| group.in_sync.len() > 1 && group.in_sync.contains(&faulty));
+        let is_peer = |node: &u8| {
+            let device = self.setup.device(*node);
+            shared.is_none_or(|group| group.in_sync.contains(&device) || group.stale.contains(&device))
+        };
         let is_sound = |node: &u8| *node != self.victim() && !self.losses.holds(Process::Node(*node));
-        (0..self.options.nodes).filter(is_sound).collect()
+        (0..self.options.nodes).filter(is_sound).filter(is_peer).collect()
     }
 }

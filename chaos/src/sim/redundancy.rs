@@ -15,17 +15,22 @@ use cairn_proto::ids::{GroupId, VolumeId};
 use cairn_testkit::rng::Rng;
 
 use super::actors::{Input, operator};
+use super::bad_disk::QUIET_SPAN;
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
-use super::world::World;
+use super::snapshots::Turn;
+use super::swarm::Feature;
+use super::world::{Event, World};
 use crate::checker::history::Violation;
 
 /// Virtual time in which a change must finish once everything has healed. A dead holder is given a minute first.
 const FINISH_BOUND: Duration = Duration::from_secs(480);
 /// Virtual time after which no request of the operator is in flight any more.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(10);
+/// Time within which a lock follows a request, in a seed with locks (rule RC7).
+const LOCK_DELAY_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_secs(1);
 
 /// The changes of redundancy that the operator of one simulation has requested.
@@ -93,13 +98,23 @@ impl World {
         if !self.options.loss && rng.permille(100) {
             target.write_quorum = replicas;
         }
+        let is_single_beside_bad_disk = target.write_quorum == 1 && self.options.has_bad_disk();
+        let lock_at = self.schedule.now() + rng.span(Duration::ZERO, LOCK_DELAY_MAX);
+        if self.options.draw.has(Feature::Locks) {
+            self.schedule.at(lock_at, Event::Users(Turn::Lock));
+        }
+        let pause = if is_single_beside_bad_disk {
+            pause.max(QUIET_SPAN)
+        } else {
+            pause
+        };
         self.later(pause, Strike::ChangeReplicas);
         let created = &self.volumes[volume].created.volume;
         let may_have_only_copy = created.replicas == 1 || created.allow_single_replica;
         if may_have_only_copy && self.options.faults.weights[FaultKind::ReadError as usize] > 0 {
             return Ok(());
         }
-        if target.write_quorum == 1 && self.options.has_bad_disk() && !self.spare_bad_disk() {
+        if is_single_beside_bad_disk && !self.spare_bad_disk() {
             return Ok(());
         }
         *self.faulting.counts.entry("set-replicas").or_default() += 1;

@@ -10,10 +10,11 @@ use cairn_meta::state::State;
 use cairn_proto::coverage;
 use cairn_proto::ids::{ChunkIndex, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
+use cairn_proto::time::Time;
 
 use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
-use super::excuses::{GROUP_UNAVAILABLE, NO_SPACE, SLOW_WITH_ONE_FAULT};
+use super::excuses::{GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_WITH_ONE_FAULT};
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
@@ -33,8 +34,11 @@ const DISPLACED_BOUND: Duration = Duration::from_secs(20);
 /// Virtual time that an operation may take while only one node is at fault: a take-over waits for read grants and for
 /// the members that it will eject, and asks meta.
 const WAIT_BOUND: Duration = Duration::from_secs(5);
-/// An operation that takes longer while only one node is at fault needs an excuse.
-const NOTICEABLE_WAIT: Duration = Duration::from_secs(1);
+/// Time that one faulty node may add to an operation outside an attach.
+const FAULT_DELAY_MAX: Duration = Duration::from_millis(100);
+/// Round trips with a durable write that one operation may need: it may queue behind others on its blocks, read before
+/// it writes, and meet latencies far above their mean.
+const ROUND_TRIPS_MAX: u32 = 32;
 /// Events of one world at the most: more are a loop.
 const EVENTS_MAX: u64 = 20_000_000;
 /// Bytes under way in one direction of one connection at the most, with room for what a peer's limits allow.
@@ -146,6 +150,15 @@ pub fn run_seed(seed: u64, overrides: &Overrides, keep: Keep) -> (Report, Trace)
 
 /// Runs a world of these options.
 pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
+    run_script(options, keep, World::live)
+}
+
+/// Like [`run`], with `script` in place of the usual phases.
+pub(super) fn run_script(
+    options: Options,
+    keep: Keep,
+    script: impl FnOnce(&mut World) -> Result<Checked, Violation>,
+) -> (Report, Trace) {
     install_panic_hook();
     let began = cpu_time();
     #[cfg(feature = "canary")]
@@ -157,7 +170,7 @@ pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     coverage::take();
     let mut world = World::new(options, Trace::new(keep));
     PANIC.set(Some(String::new()));
-    let result = catch_unwind(AssertUnwindSafe(|| world.live()));
+    let result = catch_unwind(AssertUnwindSafe(|| script(&mut world)));
     let panic = PANIC.take().unwrap_or_default();
     let result = result.unwrap_or_else(|_| Err(world.broken("assertions of the code hold", panic)));
     let mut stats = world.stats();
@@ -225,6 +238,11 @@ impl World {
         self.check_bounds()?;
         self.check_disk_growth()?;
         self.check_waits()?;
+        self.check_history()
+    }
+
+    /// Checks that all reads so far are linearizable, and that no acknowledged write is missing from them.
+    pub(super) fn check_history(&self) -> Result<Checked, Violation> {
         let volumes = &self.volumes;
         let group_of = |volume: VolumeId, block: u64| {
             let known = volumes.iter().find(|known| known.created.id == volume);
@@ -381,7 +399,10 @@ impl World {
                         }
                     }
                     && !world.excused.by(NO_SPACE, world.waits_for_room(session))
-                    && !(excuses_clones && world.has_orphaned_origin(session.volume))
+                    && !(excuses_clones
+                        && world
+                            .excused
+                            .by(ORIGIN_HOLDER_DEAD, world.has_orphaned_origin(session.volume)))
             })
         };
         self.make_room_for_lost_growths()?;
@@ -540,10 +561,23 @@ impl World {
         if !self.options.single_fault {
             return Ok(());
         }
+        let disk = self.options.disk;
+        let usual = (self.options.network.delay * 2 + disk.latency + disk.flush_latency) * ROUND_TRIPS_MAX;
+        let usual = usual + FAULT_DELAY_MAX;
+        let may_wait = |op: &Op, bound: Duration| {
+            let ended = op.ended.as_ref().map_or(self.now(), |(_, at, _)| *at);
+            let line = self.history.line_of(op.volume);
+            let overlaps =
+                |(id, at): &(VolumeId, Time)| line.contains(id) && *at <= ended && op.called.1 <= *at + bound;
+            bound > WAIT_BOUND || self.attaches.iter().any(overlaps)
+        };
         let waited = |op: &Op| {
             let span = op.ended.as_ref()?.1.saturating_since(op.called.1);
             let bound = self.wait_bound(op.volume)?;
-            let is_excused = span <= NOTICEABLE_WAIT || self.excused.by(SLOW_WITH_ONE_FAULT, span <= bound);
+            let is_excused = span <= usual
+                || self
+                    .excused
+                    .by(SLOW_WITH_ONE_FAULT, span <= bound && may_wait(op, bound));
             (!is_excused).then_some((span, op.number))
         };
         let Some((span, number)) = self.history.ops().iter().filter_map(waited).max() else {

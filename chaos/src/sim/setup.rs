@@ -198,6 +198,18 @@ impl Setup {
         self.format(node, disk);
     }
 
+    /// Returns the devices that others have replaced.
+    pub(super) fn replaced_devices(&self) -> impl Iterator<Item = DeviceUuid> {
+        let all = (0..self.devices_made).map(|number| first_device(self.seed, number).uuid);
+        all.filter(|uuid| self.devices.iter().all(|device| device.uuid != *uuid))
+    }
+
+    /// Whether the device that the twin claims has been replaced in its node.
+    pub(super) fn has_replaced_twin_device(&self) -> bool {
+        let mut claimed = self.twin.iter().flat_map(|twin| &twin.devices);
+        claimed.any(|device| self.node_of(&device.id).is_none())
+    }
+
     /// Whether a device was ever formatted anew or replaced.
     pub(super) fn has_renewed(&self) -> bool {
         let is_first =

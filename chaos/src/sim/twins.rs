@@ -178,7 +178,7 @@ impl World {
             .setup
             .twin
             .as_ref()
-            .filter(|_| self.slots.contains_key(&Process::Twin))?;
+            .filter(|_| self.slots.contains_key(&Process::Twin) && !self.setup.has_replaced_twin_device())?;
         let status = match self.leader_status() {
             Ok((_, status)) => status,
             Err(message) => return Some(message),

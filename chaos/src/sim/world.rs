@@ -168,6 +168,8 @@ pub struct World {
     /// Which session a handle of a client belongs to.
     pub(super) handles: BTreeMap<(u8, VolumeHandle), usize>,
     pub(super) history: History,
+    /// The times at which guests' clients were granted volumes, or volumes have grown.
+    pub(super) attaches: Vec<(VolumeId, Time)>,
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
@@ -176,8 +178,7 @@ pub struct World {
     pub(super) changes: super::redundancy::Changes,
     pub(super) compression: super::compression::Compression,
     pub(super) guest_health: super::guest_health::GuestHealth,
-    /// The time at which the operator next looks for a loss to accept.
-    pub(super) accept_losses_at: Time,
+    pub(super) waits: super::accepted_loss::Waits,
     pub(super) levels: super::upgrade::Levels,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
@@ -220,6 +221,7 @@ impl World {
             sessions: Vec::new(),
             handles: BTreeMap::new(),
             history: History::default(),
+            attaches: Vec::new(),
             names: super::names::Names::new(seed),
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),
@@ -228,7 +230,7 @@ impl World {
             changes: super::redundancy::Changes::new(&options),
             compression: super::compression::Compression::new(seed),
             guest_health: Default::default(),
-            accept_losses_at: Time::ZERO,
+            waits: Default::default(),
             levels: super::upgrade::Levels::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
@@ -540,6 +542,8 @@ impl World {
             Output::Attacked(None) => *self.faulting.counts.entry("attacks").or_default() += 1,
             Output::Attacked(Some(words)) => return Err(self.broken("a hostile peer is refused", words)),
             Output::TwinAdmitted(None) => self.end_twin(),
+            // The twin has the only copy of a disk that the operator has replaced.
+            Output::TwinAdmitted(Some(_)) if self.setup.has_replaced_twin_device() => self.end_twin(),
             Output::TwinAdmitted(Some(promise)) => {
                 return Err(self.broken(promise, format!("{process} admits {:?}", self.setup.twin)));
             }
@@ -559,8 +563,9 @@ impl World {
             Output::Attached(handle, generation) => {
                 if let Some(session) = self.session_mut(process, handle) {
                     session.generation = Some(generation);
-                    let number = session.guest.session;
+                    let (number, volume) = (session.guest.session, session.volume);
                     self.history.attached(number, generation);
+                    self.attaches.push((self.volumes[volume].created.id, self.now()));
                 }
             }
             Output::Device(handle, state) => self.device_told(handle.0 as usize, &state)?,
@@ -606,6 +611,8 @@ impl World {
         let Some(volume) = self.volumes.iter().position(|volume| volume.created.id == id) else {
             return;
         };
+        // A holder attaches to new groups as it does to a volume.
+        self.attaches.push((id, self.schedule.now()));
         let layout = self.volumes[volume].created.volume.layout;
         let volume = &mut self.options.volumes[volume];
         if layout.group_count(bytes) > layout.group_count(volume.bytes) {
@@ -695,21 +702,21 @@ impl World {
             self.disks[usize::from(node)].durable_commit = host.store().commit_seq();
         }
         if failed && !may_fail {
-            self.check_failure_is_told(node)
+            self.check_failure_is_reported(node)
         } else {
             Ok(())
         }
     }
 
-    /// A device that does not take what it is given is given up, and its node says so.
-    fn check_failure_is_told(&self, node: u8) -> Result<(), Violation> {
+    /// Checks that a node reports its device as failed after a write or a flush has failed.
+    fn check_failure_is_reported(&self, node: u8) -> Result<(), Violation> {
         let slot = self.slots.get(&Process::Node(node)).filter(|slot| slot.frozen == 0);
         let Some(Actor::Node(actor)) = slot.and_then(|slot| slot.actor.as_ref()) else {
             return Ok(());
         };
         match actor.status() {
             Some(status) if status.failed.is_none() => Err(self.broken(
-                "a device that fails is told of",
+                "a failed device is reported",
                 format!("node-{node} had a write or a flush that failed, and goes on"),
             )),
             _ => Ok(()),

@@ -73,9 +73,9 @@ fn volumes_are_created_with_a_replica_missing() {
 }
 
 #[test]
-fn replica_changes_finish_or_are_taken_back() {
+fn replica_changes_are_verified_and_finish() {
     let overrides = Scenario::Mixed.with(&[Feature::ReplicaChanges]);
-    overrides.assert_reaches(&["set-replicas", "replicas-taken-back"]);
+    overrides.assert_reaches(&["set-replicas", "lowering-awaits-verification"]);
 }
 
 #[test]
@@ -206,4 +206,21 @@ fn blocks_are_compressed_repacked_and_damaged() {
         "codec-mismatches",
     ];
     assert_reaches_repeatably(&Scenario::Corruption.with(&[Feature::Compression]), &counters);
+}
+
+#[test]
+fn faulty_disk_meets_outages_and_groups_wait() {
+    let corrupting = Scenario::Mixed.with(&[Feature::Outages, Feature::CorruptData]);
+    assert_reaches_repeatably(&corrupting, &["torn-write-in-doubt", "waits-for-undecided-write"]);
+    let reverting = Scenario::Mixed.with(&[Feature::Outages, Feature::RevertedDisk]);
+    reverting.assert_reaches(&["waits-for-lost-commits", "reverted-member-refilled"]);
+    let of_store = Scenario::Mixed.with(&[Feature::Outages, Feature::CorruptStore]);
+    of_store.assert_reaches(&["bad-disk-replaced"]);
+}
+
+#[test]
+fn locked_snapshot_is_not_deleted() {
+    Scenario::Mixed
+        .with(&[Feature::Locks])
+        .assert_reaches(&["locked", "refused-locked"]);
 }

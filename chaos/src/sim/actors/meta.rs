@@ -187,6 +187,11 @@ impl MetaActor {
         self.node.is_ready_leader()
     }
 
+    /// Lets no further lie of a hostile peer reach this server.
+    pub fn end_lies(&mut self) {
+        self.lies = None;
+    }
+
     /// Returns what `cairn status` would show at these readings of the server's clocks. Changes nothing.
     pub fn health(&self, now: Time, unix_ms: u64) -> ClusterStatus {
         health::status(
@@ -196,14 +201,19 @@ impl MetaActor {
     }
 
     /// Returns the commands that `cairn volume adopt --accept-loss` would cause now, for each volume with a loss.
-    pub fn acceptable_losses(&self, now: Time, unix_ms: u64) -> Vec<AcceptLoss> {
+    /// Replicas that are kept for an operator are given up only `with_replicas`.
+    pub fn acceptable_losses(&self, now: Time, unix_ms: u64, with_replicas: bool) -> Vec<AcceptLoss> {
         let cx = Context::of(&self.node, now, unix_ms);
         let cluster = self.leader.view(&cx);
         let requests = self.state().volumes().keys().map(|id| AdoptVolumeRequest {
             volume_id: id.0,
             accept_loss: true,
             end_waits: Vec::from_iter(replica_waits::of_volume(&cluster, *id).iter().filter_map(|it| it.id)),
-            discard_late_writes: Vec::from_iter(late_writes::of_volume(self.state(), *id).iter().map(|it| it.id)),
+            discard_late_writes: late_writes::of_volume(self.state(), *id)
+                .iter()
+                .filter(|it| with_replicas || !it.directory.is_empty())
+                .map(|it| it.id)
+                .collect(),
             ..AdoptVolumeRequest::default()
         });
         let requests = requests.filter(|it| !it.end_waits.is_empty() || !it.discard_late_writes.is_empty());

@@ -45,7 +45,7 @@ pub(in crate::sim) struct Seen {
     guaranteed: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), u8>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
     /// The first listing of each node for the current incarnation.
-    pub(super) listings: BTreeMap<u8, Vec<VolumeReport>>,
+    pub(in crate::sim) listings: BTreeMap<u8, Vec<VolumeReport>>,
 }
 
 impl Seen {

@@ -177,7 +177,12 @@ impl World {
             let places = self
                 .present_nodes()
                 .len()
-                .saturating_sub(if may_drain { DRAINING_MAX } else { 0 });
+                .saturating_sub(if may_drain { DRAINING_MAX } else { 0 })
+                // A device that has lost writes gets no new replicas.
+                .saturating_sub(self.options.has_bad_disk().into());
+            if places < self.options.copies_min().into() && self.options.has_bad_disk() {
+                return self.inject(FaultKind::Grow);
+            }
             volume.set_copies(volume.copies.min(places.max(1) as u8));
             self.options.volumes.push(volume.clone());
             self.deliver(
@@ -336,6 +341,7 @@ impl World {
                 .away
                 .iter()
                 .map(|node| world.setup.device(*node).uuid)
+                .chain(world.setup.replaced_devices())
                 .collect();
             world.command(
                 FinishRecovery {
@@ -376,7 +382,7 @@ impl World {
                 world.command(
                     AdoptVolume {
                         volume,
-                        lost: Vec::new(),
+                        lost: world.setup.replaced_devices().collect(),
                         accept_loss,
                         acknowledge: Default::default(),
                     }

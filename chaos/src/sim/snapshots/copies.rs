@@ -109,11 +109,10 @@ impl World {
         let share = *self.users.rng.pick(&[0, 500, 1000]);
         let mut snapshots = Vec::new();
         for (id, volume) in volumes.iter().flatten() {
-            let kept = volume
-                .history
-                .snapshots
-                .iter()
-                .filter(|(_, it)| it.kind == SnapshotKind::Live && self.users.rng.permille(share));
+            let kept =
+                volume.history.snapshots.iter().filter(|(_, it)| {
+                    it.kind == SnapshotKind::Live && it.lock.is_none() && self.users.rng.permille(share)
+                });
             snapshots.extend(kept.map(|(layer, _)| (*id, *layer)));
         }
         if !snapshots.is_empty() {
@@ -241,7 +240,8 @@ impl World {
     /// A removal gives up on a page that it can't read. The next opening frees that page's blocks, but they stay
     /// in the counts.
     fn counts_exactly(&self, node: u8) -> bool {
-        !self.disks[usize::from(node)].had_read_errors
+        let disk = &self.disks[usize::from(node)];
+        !disk.had_read_errors && !disk.has_lied()
     }
 
     /// How an in-sync copy differs from meta's table, or its counts from the blocks that it lists.

@@ -37,7 +37,7 @@ const REST: Duration = Duration::from_millis(2500);
 type Deed = fn(&mut World) -> Option<Result<(), Violation>>;
 
 /// Each deed, in how many mixed seeds of a thousand it is done at all, and its weight for each [`Focus`].
-const ALL: [(Deed, u32, [u32; 5]); 10] = [
+const ALL: [(Deed, u32, [u32; 5]); 11] = [
     (World::take_one, 1000, [6, 8, 0, 3, 4]),
     (World::take_several, 600, [4, 0, 10, 1, 0]),
     (World::take_at_rest, 400, [1, 0, 0, 0, 2]),
@@ -48,6 +48,7 @@ const ALL: [(Deed, u32, [u32; 5]); 10] = [
     (World::clone_one, 450, [3, 0, 0, 5, 0]),
     (World::flatten_one, 800, [8, 0, 0, 4, 0]),
     (World::strand_one, 500, [3, 6, 2, 4, 1]),
+    (World::lock_one, 500, [2, 1, 0, 0, 0]),
 ];
 
 pub(super) fn weights(focus: Focus, rng: &mut Rng) -> Vec<u32> {
@@ -85,7 +86,7 @@ impl World {
         (0..self.users.taken.len()).filter(lives).collect()
     }
 
-    fn any_snapshot(&mut self, fits: impl Fn(&Taken) -> bool) -> Option<usize> {
+    pub(super) fn any_snapshot(&mut self, fits: impl Fn(&Taken) -> bool) -> Option<usize> {
         let mut all = self.living();
         all.retain(|at| fits(&self.users.taken[*at]));
         (!all.is_empty()).then(|| *self.users.rng.pick(&all))

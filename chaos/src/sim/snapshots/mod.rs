@@ -7,6 +7,7 @@
 mod closing;
 mod copies;
 mod deeds;
+mod locks;
 mod readers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use super::actors::operator::Created;
 use super::actors::{Actor, Input};
 use super::options::Options;
 use super::process::Process;
+use super::swarm::Feature;
 use super::world::{Event, VolumeState, World};
 use crate::checker::history::images::{Asked, ImageId};
 use crate::checker::history::{Op, Violation};
@@ -46,6 +48,8 @@ pub(super) enum Turn {
     Fault,
     /// A holder does not reach one node for a while.
     Cut(Process),
+    /// A user locks a snapshot, just after the operator has requested other replicas.
+    Lock,
 }
 
 /// A user's snapshot-related request to the metadata servers.
@@ -95,6 +99,8 @@ pub(super) struct Users {
     /// The size in bytes to which each rollback has set a volume.
     restored_sizes: Vec<(VolumeId, u64)>,
     flattening: BTreeSet<VolumeId>,
+    /// The locked snapshots, as indexes of `taken`, each with the incarnation and the replicas at the time of its lock.
+    locks: BTreeMap<usize, (ClusterIncarnation, u8)>,
     /// Until when no new guest is started on a volume.
     resting: BTreeMap<VolumeId, Time>,
     readers: BTreeMap<VolumeHandle, readers::Reader>,
@@ -122,6 +128,7 @@ impl Users {
             rolled_back: BTreeMap::new(),
             restored_sizes: Vec::new(),
             flattening: BTreeSet::new(),
+            locks: BTreeMap::new(),
             resting: BTreeMap::new(),
             readers: BTreeMap::new(),
             readers_made: 0,
@@ -197,7 +204,8 @@ impl World {
 
     pub(super) fn users_turn(&mut self, turn: Turn) -> Result<(), Violation> {
         let pause = match turn {
-            Turn::Deed | Turn::Fault | Turn::Cut(_) if !self.busy => return Ok(()),
+            Turn::Deed | Turn::Fault | Turn::Cut(_) | Turn::Lock if !self.busy => return Ok(()),
+            Turn::Lock => return self.lock_one().unwrap_or(Ok(())),
             Turn::Fault => return self.inject_any(),
             Turn::Cut(holder) => {
                 self.cut_off_a_node(holder);
@@ -206,7 +214,7 @@ impl World {
             Turn::Deed => self.do_deed()?,
             Turn::Repeat => {
                 (0..self.users.requests.len()).try_for_each(|number| self.give_order(number))?;
-                (0..self.volumes.len()).try_for_each(|volume| self.ask_again(volume))?;
+                (0..self.volumes.len()).try_for_each(|volume| self.repeat_lost_requests(volume))?;
                 if self.options.recoveries > 0 && self.busy {
                     self.look_for_tables();
                 }
@@ -277,6 +285,7 @@ impl World {
             Code::VolumeAttached | Code::StaleGeneration => "refused-in-use",
             Code::NoSpace | Code::NotEnoughDevices => "refused-no-room",
             Code::SnapshotNotFound | Code::HasClones => "refused-deletion-race",
+            Code::SnapshotLocked if self.options.draw.has(Feature::Locks) => "refused-locked",
             Code::Recovering if self.options.recoveries > 0 => "refused-recovering",
             _ => return Err(self.broken("no error without a cause", format!("order {number}: {refusal}"))),
         });
@@ -284,7 +293,7 @@ impl World {
     }
 
     /// A rollback may undo a size that guests know, and a recovery the wish to flatten.
-    fn ask_again(&mut self, volume: usize) -> Result<(), Violation> {
+    fn repeat_lost_requests(&mut self, volume: usize) -> Result<(), Violation> {
         let id = self.volumes[volume].created.id;
         let bytes = self.options.volumes[volume].bytes;
         let Some(record) = self.watched_state().and_then(|state| state.volumes().get(&id)) else {
@@ -333,7 +342,9 @@ impl World {
             );
             return Err(self.broken("a snapshot stays until it is deleted", words));
         }
-        for (&id, volume) in &state.volumes().clone() {
+        let state = state.clone();
+        self.check_locks(&state)?;
+        for (&id, volume) in state.volumes() {
             self.note_clone(id, volume)?;
             for (layer, snapshot) in &volume.history.snapshots {
                 if volume.history.rollback.as_ref().is_some_and(|last| last.head <= *layer) {

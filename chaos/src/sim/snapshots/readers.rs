@@ -195,7 +195,7 @@ impl World {
                 self.excused.damaged.push((taken.volume, blocks));
             }
             (Err(VolumeError::Damaged), _) if self.snapshot_awaits_late_replica(taken.volume, &blocks) => {
-                self.count_error_until_return();
+                self.count_error_until_return(crate::sim::excuses::INTACT_REPLICA_REPLACED);
             }
             (Err(error), _) if taken.may_vanish && error != VolumeError::Damaged => {
                 self.users.count("deleted-under-reader")

@@ -107,6 +107,11 @@ macro_rules! parts {
 }
 
 const BAD_DISK: &[Part] = parts![F::CorruptData, F::CorruptStore, F::RevertedDisk];
+/// A write may be on only two devices, so a second faulty one may have its last copy.
+const TWO_FAULTY_DISKS: Reason = Reason::Guide {
+    page: "concepts/guarantees.md",
+    quote: "writes that were stored only on these two are lost",
+};
 const FORCED_TAKE_OVERS: Reason = Reason::Gap("The scripts of split holders take volumes by force, and know no names.");
 
 /// All exclusions. `chaos list --simulator` prints them.
@@ -155,11 +160,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         },
     },
     Exclusion {
-        one: parts![S::DeviceLoss, S::RacingLoss],
-        other: &[Part::Case("the loss of a device during a change of the replicas (`can_lose`)")],
-        reason: Reason::Gap("The simulator does not know which loss a group can bear in the middle of a change."),
-    },
-    Exclusion {
         one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
         other: parts![F::Recovery, F::FullDevices, F::Twins, F::MissingReplica, F::LastingPartition, F::Outages],
         reason: Reason::Gap("These features take nodes away, and do not ask whether the data can bear that."),
@@ -172,7 +172,10 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     Exclusion {
         one: parts![S::Corruption],
         other: parts![K::KillNode, K::KillAll, K::PowerNode, K::PowerAll],
-        reason: Reason::Gap("Its volumes may continue with one replica, which a restart can cost its last writes."),
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "With a single replica, damage in the last write before a crash looks like an interrupted write.",
+        },
     },
     Exclusion {
         one: BAD_DISK,
@@ -190,37 +193,41 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     Exclusion {
         one: BAD_DISK,
         other: &[Part::Case("a loss of commits that the metadata servers have not heard of (`screen_bad_disk`)")],
-        reason: Reason::Gap("Nobody may be able to notice that loss, and the checker can't tell when somebody is."),
+        reason: Reason::Guide {
+            page: "reference/known-issues.md",
+            quote: "If they had not, and the only other device with those writes is down when the volume is attached, the \
+                    old data becomes current.",
+        },
     },
     Exclusion {
         one: parts![F::CorruptData, F::CorruptStore],
-        other: &[Part::Case("a node that is away for longer than `rebuild-after` (`use_corruption`)")],
-        reason: Reason::Gap("The checker can't tell which writes the end of a wait for that node may lose."),
+        other: &[
+            Part::Case("a node that is away for longer than `rebuild-after` (`use_corruption`)"),
+            Part::Feature(F::LastingPartition),
+        ],
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "A wait for an incomplete write has ended, the write had been acknowledged, and only the missing device \
+                    has it.",
+        },
     },
     Exclusion {
         one: BAD_DISK,
         other: parts![S::DeviceLoss, S::RacingLoss, K::ReadError],
-        reason: Reason::Gap("With a second faulty disk, the simulator can't tell whether a write keeps a copy."),
-    },
-    Exclusion {
-        one: BAD_DISK,
-        other: parts![F::Recovery, F::FullDevices, F::Twins, F::LastingPartition],
-        reason: Reason::Gap("The checks of these features assume that no device is damaged or replaced."),
+        reason: TWO_FAULTY_DISKS,
     },
     Exclusion {
         one: parts![K::ReadError, K::WriteError],
         other: &[Part::Case("errors of a second device (`device_errors`)")],
-        reason: Reason::Gap("The checker can't tell whether a block is still readable on some device."),
+        reason: TWO_FAULTY_DISKS,
     },
     Exclusion {
         one: parts![K::ReadError],
         other: &[Part::Case("a change from or to a single replica (`change_replicas`)")],
-        reason: Reason::Gap("The checker can't tell whether the only replica was readable when it was copied."),
-    },
-    Exclusion {
-        one: parts![F::Recovery],
-        other: parts![F::NamedGuests],
-        reason: Reason::Gap("The last names may not have reached the devices, and the checker can't tell which."),
+        reason: Reason::Guide {
+            page: "operate/changes.md",
+            quote: "A single replica has no copy from which later corruption could be repaired.",
+        },
     },
     Exclusion {
         one: parts![F::Recovery],
@@ -263,11 +270,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
             F::LastingPartition, F::CorruptData, F::CorruptStore, F::RevertedDisk, F::Outages, F::Scrub,
         ],
         reason: Reason::Gap("These scenarios prescribe their cluster, their workload and their faults."),
-    },
-    Exclusion {
-        one: parts![S::Initiators],
-        other: &[Part::Case("production's store (`use_initiators`)")],
-        reason: Reason::Gap("Remote hosts always run on the model of a store."),
     },
 ];
 

@@ -76,9 +76,9 @@ table! {
         /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
         MissedRepair = ("missed-repair", 5),
         /// A write of the older holder waits in one device during the take-over.
-        HeldWrite = ("held-write", 5),
+        HeldWrite = ("held-write", 3),
         /// Of the members that an early read asks, only one that lags responds in time.
-        LateWitness = ("late-witness", 5),
+        LateWitness = ("late-witness", 7),
         /// A device that stands in for a missing member is lost, and that member returns.
         LostStandIn = ("lost-stand-in", 5),
         /// One node fails while the dirty maps of the other two members have overflowed.
@@ -109,13 +109,13 @@ table! {
         /// Nodes run the model of a store. A failure that also shows with it is a bug of the protocol.
         ModelStore = ("model-store", 200),
         /// One disk corrupts the blocks of guests, beside all other faults.
-        CorruptData = ("corrupt-data", 150),
+        CorruptData = ("corrupt-data", 250),
         /// One disk corrupts the store's own blocks too: log, index, checkpoints and superblocks.
         CorruptStore = ("corrupt-store", 150),
         /// One disk returns to an earlier state.
         RevertedDisk = ("reverted-disk", 150),
         /// The power of many hosts fails while a node lags, and another node returns late.
-        Outages = ("outages", 200),
+        Outages = ("outages", 400),
         /// Nodes scrub their devices every few seconds.
         Scrub = ("scrub", 200),
         /// Guests use vhost-user, and are migrated often (D6).
@@ -132,6 +132,8 @@ table! {
         VolumeGrowth = ("volume-growth", 200),
         /// Users work with snapshots, clones and rollbacks.
         Snapshots = ("snapshots", 550),
+        /// Users lock snapshots.
+        Locks = ("locks", 150),
         /// A hostile holder and a hostile node send messages with valid credentials.
         Hostile = ("hostile", 100),
         /// Devices of unequal size are added, weighted and drained, and must end balanced.
@@ -167,7 +169,7 @@ impl Feature {
     fn with_required(self) -> impl Iterator<Item = Feature> {
         let required = match self {
             Feature::Vhost | Feature::BlockDevices => Some(Feature::NamedGuests),
-            Feature::Hostile => Some(Feature::Snapshots),
+            Feature::Locks | Feature::Hostile => Some(Feature::Snapshots),
             _ => None,
         };
         std::iter::once(self).chain(required)
@@ -243,10 +245,15 @@ impl Overrides {
     /// # Panics
     /// If no scenario is possible: see [`validate`](Self::validate).
     pub fn draw(&self, seed: u64) -> Draw {
-        let scenarios = self.possible_scenarios();
-        let weights = Vec::from_iter(scenarios.iter().map(|it| it.permille()));
+        let rng = &mut Rng::stream(seed, "scenario");
+        let mut pick = |scenarios: &[Scenario]| {
+            let weights = Vec::from_iter(scenarios.iter().map(|it| it.permille()));
+            scenarios[rng.weighted(&weights)]
+        };
+        // The seed keeps its own scenario if the overrides allow it.
+        let (own, possible) = (pick(Scenario::ALL), self.possible_scenarios());
         let mut draw = Draw {
-            scenario: scenarios[Rng::stream(seed, "scenario").weighted(&weights)],
+            scenario: if possible.contains(&own) { own } else { pick(&possible) },
             features: self.forced(),
         };
         for &feature in Feature::ALL {
@@ -291,8 +298,7 @@ impl Overrides {
             {
                 let features = self.forced();
                 let mut draw = Draw { scenario, features };
-                let is_drawn = one.permille() > 0 && other.permille() > 0;
-                if one <= other && is_drawn && self.try_add(&mut draw, one) && self.try_add(&mut draw, other) {
+                if one <= other && self.try_add(&mut draw, one) && self.try_add(&mut draw, other) {
                     pairs.extend(draw.pairs());
                 }
             }
@@ -376,6 +382,22 @@ impl Census {
         self.met.extend(draw.pairs());
     }
 
+    /// Returns ordinary seeds that together have all permitted pairs which no seed has had so far.
+    pub fn seeds_for_unmet_pairs(&self) -> Vec<u64> {
+        let ordinary = Overrides::default();
+        let mut unmet = &ordinary.permitted_pairs() - &self.met;
+        let mut seeds = Vec::new();
+        for seed in 1.. {
+            let before = unmet.len();
+            if before == 0 {
+                break;
+            }
+            ordinary.draw(seed).pairs().for_each(|pair| _ = unmet.remove(&pair));
+            seeds.extend((unmet.len() < before).then_some(seed));
+        }
+        seeds
+    }
+
     /// Returns the pairs that `overrides` permit and that no seed has had, each as `one+other`.
     pub fn unmet_pairs(&self, overrides: &Overrides) -> Vec<String> {
         let permitted = overrides.permitted_pairs();
@@ -403,8 +425,7 @@ mod tests {
     fn fixed_seeds_of_the_landing_run_every_scenario_and_feature() {
         let census = census(500);
         assert_eq!(census.scenarios.len(), Scenario::ALL.len(), "{:?}", census.scenarios);
-        let drawn = Feature::ALL.iter().filter(|it| it.permille() > 0);
-        assert_eq!(census.features.len(), drawn.count(), "{:?}", census.features);
+        assert_eq!(census.features.len(), Feature::ALL.len(), "{:?}", census.features);
     }
 
     #[test]

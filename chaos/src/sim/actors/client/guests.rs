@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_api::Code;
 use cairn_api::internal::ReportAttachmentsRequest;
 use cairn_client::core::api::{ErrorReport, MonitorEvent, WaitReport};
 use cairn_client::core::api::{Event, HeldVolume, MetaError, VolumeHandle};
@@ -193,6 +194,9 @@ impl ClientActor {
                 outcome: Outcome::ClaimDecided(ruling),
                 ..
             }) => Ok(ruling),
+            Some(Answer::Refused(refusal)) if refusal.code == Code::Recovering => {
+                Err(MetaError::Recovering(refusal.message))
+            }
             Some(Answer::Refused(refusal)) => Err(MetaError::Refused(refusal.message)),
             _ => Err(MetaError::Unreachable("nobody answered".to_string())),
         };

@@ -1,6 +1,7 @@
 //! The `chaos` command, with one subcommand for each of Cairn's fault-injection and verification tools. DESIGN.md
 //! explains when to use which tool.
 
+mod faulty_disk;
 mod inject;
 mod live;
 mod model;
@@ -17,6 +18,7 @@ use cairn_allocator as _;
 use cairn_chaos::batch::Seeds;
 use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
+use cairn_chaos::sim::coverage::{self, Coverage};
 use cairn_chaos::sim::excuses::EXCUSES;
 use cairn_chaos::sim::run::{Report, run, run_seed};
 use cairn_chaos::sim::swarm::{EXCLUSIONS, Overrides};
@@ -78,6 +80,25 @@ enum Command {
         #[arg(long, conflicts_with_all = ["seeds", "minutes", "json"])]
         trace: bool,
     },
+    /// Checks that the simulator reaches each coverage mark, and each permitted pair of features
+    ///
+    /// Example: chaos coverage
+    Coverage {
+        /// How many ordinary seeds run first, counting up from 1
+        #[arg(long, default_value_t = 500)]
+        seeds: u64,
+        /// Threads; as many as there are CPUs if not given
+        #[arg(long)]
+        threads: Option<usize>,
+    },
+    /// Simulates each fault of one disk at a power cut, with each order in which the nodes return
+    ///
+    /// Example: chaos disk-faults
+    DiskFaults(faulty_disk::DiskFaultsArgs),
+    /// Simulates power cuts without a faulty disk, after half of which one host stays away
+    ///
+    /// Example: chaos power-cuts --seeds 1000
+    PowerCuts(faulty_disk::PowerCutsArgs),
     /// Runs a seed twice and compares the traces byte for byte
     ///
     /// Example: chaos twice --seed 1
@@ -168,20 +189,7 @@ enum Command {
     /// Switches planted bugs on, one by one, and runs seeds until each is found; for a build with the feature `canary`
     ///
     /// Example: chaos canary --name ack-before-flush
-    Canary {
-        /// Only this one
-        #[arg(long)]
-        name: Option<String>,
-        /// Begin with this seed, and not with one that is known to show the bug
-        #[arg(long)]
-        seed: Option<u64>,
-        /// Seeds to try for each at the most
-        #[arg(long, default_value_t = 1500)]
-        seeds: u64,
-        /// Records the seeds that show the bugs in chaos/src/sim/canary/seeds.txt. Run it in the repository's root
-        #[arg(long)]
-        update: bool,
-    },
+    Canary(canary::Hunt),
 }
 
 pub(crate) fn main() -> ExitCode {
@@ -231,6 +239,9 @@ pub(crate) fn main() -> ExitCode {
                 exit_code(prove())
             }
         }
+        Command::Coverage { seeds, threads } => with_bugs(|| check_coverage(which(1, Some(seeds), None, threads))),
+        Command::DiskFaults(args) => faulty_disk::disk_faults(&args),
+        Command::PowerCuts(args) => faulty_disk::power_cuts(&args),
         Command::Twice { seed, seeds } => twice(seed, seeds),
         Command::Model(args) => model::run(&args),
         Command::Live(args) => live::run(&args),
@@ -251,12 +262,7 @@ pub(crate) fn main() -> ExitCode {
         Command::Proxy(args) => inject::proxy(&args),
         Command::Shim(args) => inject::shim(&args),
         Command::Tell(args) => inject::tell(&args),
-        Command::Canary {
-            name,
-            seed,
-            seeds,
-            update,
-        } => with_bugs(|| canary::hunt(name.as_deref(), seed, seeds, update, |line| println!("{line}"))),
+        Command::Canary(hunt) => with_bugs(|| canary::hunt(&hunt, |line| println!("{line}"))),
     }
 }
 
@@ -308,6 +314,23 @@ fn sim(seeds: Seeds, overrides: &Overrides, json: bool) -> ExitCode {
         print_totals(&totals, overrides);
     }
     exit_code(totals.failed.is_empty())
+}
+
+fn check_coverage(seeds: Seeds) -> bool {
+    let Coverage { totals, missing } = coverage::measure(seeds, |line| eprintln!("{line}"));
+    for report in &totals.failed {
+        println!("seed {} FAILED: {}", report.seed, report.draw);
+        print_verdict(report);
+    }
+    print_totals(&totals, &Overrides::default());
+    for mark in &missing {
+        println!(
+            "NOT REACHED: {} (rule {}). Give it seeds in chaos/src/sim/coverage.rs",
+            mark.name(),
+            mark.rule()
+        );
+    }
+    totals.failed.is_empty() && missing.is_empty()
 }
 
 /// Runs a failing seed again, to show what led to it.

@@ -79,12 +79,9 @@ fn is_about(planted: Planted, options: &Options) -> bool {
 /// Bugs that no seed is known to show yet, so that they are only tried by name: see DESIGN.md, "Planted bugs".
 const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
-    Planted::DoubtForgotten,
-    Planted::LostCommitsUnmarked,
-    Planted::LostCommitsTrusted,
-    Planted::DoubtIgnored,
-    Planted::UnacknowledgedDamageKept,
-    Planted::DamagedReadFailsEarly,
+    Planted::NewGroupUnannounced,
+    Planted::LateRepairIgnored,
+    Planted::JoinerToldStable,
     Planted::NewerReplicaOverwritten,
     Planted::ProbeIgnoresDoubt,
     Planted::MoveUnchecked,
@@ -112,8 +109,6 @@ const HIDDEN: &[Planted] = &[
     Planted::ConfirmedUncopied,
     Planted::ConfirmedUndescribed,
     Planted::RecoveryLowersQuorum,
-    Planted::LowerUnverified,
-    Planted::LowerDespiteLock,
     Planted::ProbeKeepsQuorum,
     Planted::ImportNotRecovered,
     Planted::LossesNotReported,
@@ -149,7 +144,7 @@ fn scenarios_of(planted: Planted) -> &'static [Scenario] {
         | P::FetchIgnoresGeneration => &[S::SplitHolders],
         P::LostTooEarly => &[S::Corruption],
         P::BlankAfterWrite | P::DegradedNotReported | P::LeftClose | P::LeftLost => &[S::DeviceLoss, S::RacingLoss],
-        P::SkipDataChecksum | P::SettledUnseen => &[S::Mixed],
+        P::SkipDataChecksum | P::SettledUnseen | P::ChecksumUnverified => &[S::Mixed],
         P::WaitReportedOnce => &[S::Mixed, S::Zombies, S::SplitHolders],
         _ if focus_of(planted).is_some() => &[S::Mixed, S::Zombies, S::SplitHolders],
         _ => GENERAL,
@@ -169,9 +164,18 @@ fn features_of(planted: Planted) -> &'static [Feature] {
         P::NewGroupUnannounced => &[F::Recovery, F::VolumeGrowth],
         P::NewGroupBelowCut => &[F::Snapshots, F::VolumeGrowth],
         P::CompressUnverified | P::CompressStale | P::ContainerFreedEarly => &[F::Compression],
+        // Only these seeds check that a sound disk has no damaged block. In others a repair hides the bug.
+        P::ChecksumUnverified => &[F::Compression],
         // Production's store makes a seal durable after the writes that came before it, whatever its host waits for.
         P::WritesOvertakeSeal => &[F::ModelStore],
         P::HandoverIgnored => &[F::Vhost],
+        P::DoubtForgotten | P::DoubtIgnored | P::UnacknowledgedDamageKept | P::DamagedReadFailsEarly => {
+            &[F::Outages, F::CorruptData]
+        }
+        P::LostCommitsUnmarked | P::LostCommitsTrusted => &[F::Outages, F::RevertedDisk],
+        P::LowerUnverified => &[F::ReplicaChanges, F::CorruptData],
+        P::LowerDespiteLock => &[F::ReplicaChanges, F::Locks],
+        P::SkipDataChecksum => &[F::Outages],
         P::DeviceTakesAtOnce
         | P::ReleaseIsDeath
         | P::FamilyIgnored
@@ -240,6 +244,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     match planted {
         P::NewGroupBelowCut | P::NewGroupUnannounced => weights[FaultKind::Grow as usize] *= 10,
         P::SkipDataChecksum => weights[FaultKind::PowerAll as usize] += 20,
+        P::ChecksumUnverified => options.network.flip_ppm = 20_000,
         P::LeftClose => weights[FaultKind::Swapped as usize] *= 10,
         P::DigestUnchecked => {
             // An attachment must outlast two heartbeats, with a change of leader between them.
@@ -285,17 +290,35 @@ fn seeds_near(known: u64) -> impl Iterator<Item = u64> {
     std::iter::once(known).chain(others)
 }
 
-/// Runs at most `seeds_max` of `seeds` with a bug, until one fails. Skips those that can't show the bug.
-fn hunt_one(planted: Planted, seeds: impl Iterator<Item = u64>, seeds_max: u64) -> Found {
+/// Returns the options of the ordinary seeds from `first` on, as `chaos sim` runs them, with a bug. Of `count` seeds it
+/// leaves out those that lack the last of the bug's features, without which it can't show.
+fn ordinary_seeds(planted: Planted, first: u64, count: u64) -> impl Iterator<Item = Options> {
+    let all = (first..first + count).map(move |seed| Options {
+        planted,
+        ..Options::new(seed, &Overrides::default())
+    });
+    all.filter(move |options| features_of(planted).last().is_none_or(|it| options.draw.has(*it)))
+}
+
+/// Returns the options of those `seeds` that can show a bug, made for that bug.
+fn aimed_seeds(planted: Planted, seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = Options> {
+    let all = seeds.map(move |seed| options_of(planted, seed));
+    all.filter(move |options| is_about(planted, options))
+}
+
+/// Runs at most `seeds_max` of `seeds`, which have a bug, until one fails.
+fn hunt_one(seeds: impl Iterator<Item = Options>, seeds_max: u64) -> Found {
     let mut cpu = Duration::ZERO;
-    let seeds = seeds.filter(|seed| is_about(planted, &options_of(planted, *seed)));
-    for (tried, seed) in (1..=seeds_max).zip(seeds) {
-        let (report, _) = run::run(options_of(planted, seed), Keep::Hash);
+    let mut tried = 0;
+    for options in seeds.take(seeds_max as usize) {
+        tried += 1;
+        let seed = options.seed;
+        let (report, _) = run::run(options.clone(), Keep::Hash);
         cpu += Duration::from_micros(report.stats.cpu_us);
         if let Some(broken) = report.broken {
             let sound = Options {
                 planted: Planted::Nothing,
-                ..options_of(planted, seed)
+                ..options
             };
             let (without_bug, _) = run::run(sound, Keep::Hash);
             return Found {
@@ -310,7 +333,7 @@ fn hunt_one(planted: Planted, seeds: impl Iterator<Item = u64>, seeds_max: u64) 
     Found {
         seed: None,
         is_cause: false,
-        tried: seeds_max,
+        tried,
         promise: "",
         cpu,
     }
@@ -324,23 +347,34 @@ fn simulated() -> impl Iterator<Item = &'static Planted> {
         .filter(|planted| !["backup", "mirror", "identity", "raft"].contains(&planted.component()))
 }
 
-/// Hunts all bugs that seeds can show, or the one of this name; `print` gets a table, line by line. Whether all were
-/// found. The search begins at `first`, or else at the known seed. With `update` its results become the known seeds.
-pub fn hunt(
-    name: Option<&str>,
-    first: Option<u64>,
-    seeds_max: u64,
+/// The bugs to look for, and the seeds with which to do so.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Hunt {
+    /// Only these bugs
+    #[arg(long, value_delimiter = ',')]
+    name: Vec<String>,
+    /// Begin with this seed, and not with one that is known to show the bug
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Seeds to try for each at the most
+    #[arg(long, default_value_t = 1500)]
+    seeds: u64,
+    /// Use the seeds of `chaos sim`, and not seeds that are made for each bug
+    #[arg(long, conflicts_with = "update")]
+    ordinary: bool,
+    /// Records the seeds that show the bugs in chaos/src/sim/canary/seeds.txt. Run it in the repository's root
+    #[arg(long)]
     update: bool,
-    mut print: impl FnMut(String),
-) -> bool {
-    let chosen: Vec<Planted> = simulated()
-        .filter(|planted| match name {
-            Some(name) => planted.name() == name,
-            None => !HIDDEN.contains(planted),
-        })
-        .copied()
-        .collect();
-    if chosen.is_empty() {
+}
+
+/// Looks for each bug of `hunt`, and returns whether all were found. `print` gets a table, line by line.
+pub fn hunt(hunt: &Hunt, mut print: impl FnMut(String)) -> bool {
+    let is_chosen = |planted: &Planted| match hunt.name.is_empty() {
+        true => !HIDDEN.contains(planted),
+        false => hunt.name.iter().any(|name| name == planted.name()),
+    };
+    let chosen = Vec::from_iter(simulated().copied().filter(is_chosen));
+    if chosen.len() < hunt.name.len() {
         let names: Vec<&str> = simulated().map(|planted| planted.name()).collect();
         print(format!(
             "there is no planted bug of this name: choose one of {}",
@@ -355,15 +389,14 @@ pub fn hunt(
     let mut all = true;
     let mut known = KnownSeeds::load();
     for planted in chosen {
-        let found = match first {
-            Some(first) => hunt_one(planted, first.., seeds_max),
-            None => match known.get(planted) {
-                Some(seed) => hunt_one(planted, seeds_near(seed), seeds_max),
-                None => hunt_one(planted, 1.., seeds_max),
-            },
+        let first = hunt.seed.unwrap_or(1);
+        let found = match known.get(planted).filter(|_| hunt.seed.is_none()) {
+            _ if hunt.ordinary => hunt_one(ordinary_seeds(planted, first, hunt.seeds), hunt.seeds),
+            Some(seed) => hunt_one(aimed_seeds(planted, seeds_near(seed)), hunt.seeds),
+            None => hunt_one(aimed_seeds(planted, first..), hunt.seeds),
         };
         all &= found.is_cause;
-        if let Some(seed) = found.seed.filter(|_| update && found.is_cause)
+        if let Some(seed) = found.seed.filter(|_| hunt.update && found.is_cause)
             && let Err(error) = known.update(planted, seed)
         {
             print(error);

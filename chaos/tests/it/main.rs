@@ -6,6 +6,7 @@
     reason = "some of these tests watch real processes in real time, and a panic is how a test fails"
 )]
 
+mod faulty_disk;
 mod initiators;
 mod mirrors;
 mod model;

@@ -265,6 +265,15 @@ pub(super) fn contents_of(device: &MemoryDevice, kind: Kind) -> impl Iterator<It
         .filter_map(move |it| (it.kind == kind).then_some(it.content))
 }
 
+/// Returns the type of each block of `device` that is neither zeroes nor the test data of this crate.
+pub fn structures_on(device: &MemoryDevice) -> BTreeMap<DeviceBlock, Kind> {
+    let all = structures(device)
+        .into_iter()
+        .filter(|it| it.content.iter().any(|byte| *byte != 0));
+    all.flat_map(|it| it.addresses.into_iter().map(move |place| (DeviceBlock(place), it.kind)))
+        .collect()
+}
+
 /// Finds the metadata structures on a device: all blocks that are neither zeroes nor test data.
 fn structures(device: &MemoryDevice) -> Vec<Structure> {
     let mut structures = Vec::new();

@@ -1,0 +1,484 @@
+//! An enumeration of single faults of one disk around a power cut, on production's code (guarantee 8).
+//!
+//! In each [`Case`], a guest writes to a volume with the replicas a, b and c. The power fails just after its last write
+//! is acknowledged, and a fault hits the disk of a. The three nodes then return one by one, and the guest reads all
+//! blocks after each return. Every read must be right, unless an exception of the guarantee applies.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use cairn_meta::state::events::EventDetails;
+use cairn_proto::disk::DeviceBlock;
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_proto::planted::Planted;
+use cairn_storage_node::testing::store::image::{Kind, structures_on};
+
+use super::excuses::{LATE_WRITES_DISMISSED, OPERATOR_NEEDED};
+use super::guest::Plan;
+use super::network::NetworkOptions;
+use super::options::{Ending, Options};
+use super::process::Process;
+use super::run::{Report, run_script};
+use super::swarm::{Feature, Scenario};
+use super::trace::Keep;
+use super::world::{SessionPhase, World};
+use crate::batch::Tally;
+use crate::checker::history::{Checked, Violation};
+use crate::checker::pattern::content_of;
+
+/// The guest uses the blocks below this number. Its last write goes to the last one.
+const BLOCKS: u64 = 4;
+/// Writes before the faults begin: enough for several checkpoints.
+const EARLIER_WRITES: u64 = 60;
+const REBUILD_AFTER: Duration = Duration::from_secs(45);
+/// Time between the returns of two nodes: enough to eject a missing one.
+const RETURN_GAP: Duration = Duration::from_secs(15);
+/// Time after which meta has stored a device's commit count.
+const REPORT_INTERVAL: Duration = Duration::from_secs(35);
+/// Time within which each step that does not wait for a device must end.
+const STEP_BOUND: Duration = Duration::from_secs(120);
+
+/// The blocks of a's disk that a fault hits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Target {
+    /// The guest's data, except that of the last commit.
+    Data,
+    /// The guest's data in the last commit.
+    LastCommitData,
+    /// The log record of the last commit.
+    LastCommitRecord,
+    /// The log record before that.
+    OlderLog,
+    /// All pages of the index and of the free-space map.
+    Index,
+    /// The header of the newest checkpoint.
+    CheckpointHeader,
+    /// The directory of the newest checkpoint.
+    CheckpointDirectory,
+    /// The first copy of the superblock.
+    Superblock,
+}
+
+/// A fault of some blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BlockFault {
+    /// One bit has flipped.
+    BitFlip,
+    /// The last write of the block was lost.
+    LostWrite,
+    /// The last write of its first sector was lost.
+    StaleSector,
+    /// A write for another place has landed on the block.
+    MisdirectedWrite,
+    /// The next read of the block returns the content of another place.
+    MisdirectedRead,
+    /// Reads of the block fail.
+    BadSector,
+}
+
+/// The fault of a's disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fault {
+    /// A fault of some blocks.
+    Blocks(Target, BlockFault),
+    /// The disk returns to its state before the last few writes.
+    Reverted(Witness),
+}
+
+/// The record that remains of the writes which a reverted disk has lost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Witness {
+    /// The power fails so much later that meta has stored the commit count of these writes.
+    Meta,
+    /// The node of b keeps its power, and so its watermark. It is frozen until it returns.
+    Watermark,
+    /// There is none.
+    Nobody,
+}
+
+/// The state of c during the last few writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ThirdReplica {
+    /// It gets the writes.
+    InSync,
+    /// It is frozen, and still a member.
+    Lagging,
+    /// It is down, and was ejected.
+    Ejected,
+}
+
+/// One combination of the enumeration.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Case {
+    /// The fault of a's disk.
+    pub fault: Fault,
+    /// The state of c.
+    pub third: ThirdReplica,
+    /// The order in which a, b and c return, as their positions 0, 1 and 2.
+    pub order: [usize; 3],
+    /// Whether the last node returns only after `rebuild-after`.
+    pub is_last_overdue: bool,
+}
+
+impl Case {
+    /// Returns all cases.
+    pub fn all() -> Vec<Case> {
+        use {BlockFault as F, Target as T, ThirdReplica as C};
+        let targets = [
+            T::Data,
+            T::LastCommitData,
+            T::LastCommitRecord,
+            T::OlderLog,
+            T::Index,
+            T::CheckpointHeader,
+            T::CheckpointDirectory,
+            T::Superblock,
+        ];
+        let kinds = [
+            F::BitFlip,
+            F::LostWrite,
+            F::StaleSector,
+            F::MisdirectedWrite,
+            F::MisdirectedRead,
+            F::BadSector,
+        ];
+        let of_blocks = targets.map(|target| kinds.map(|kind| Fault::Blocks(target, kind)));
+        let reverts = [Witness::Meta, Witness::Watermark, Witness::Nobody].map(Fault::Reverted);
+        let mut cases = Vec::new();
+        for fault in of_blocks.into_iter().flatten().chain(reverts) {
+            for third in [C::InSync, C::Lagging, C::Ejected] {
+                for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+                    cases.extend([false, true].map(|is_last_overdue| Case {
+                        fault,
+                        third,
+                        order,
+                        is_last_overdue,
+                    }));
+                }
+            }
+        }
+        cases
+    }
+
+    /// Whether b keeps a watermark that covers some of the last writes. A member that lags holds the watermark back.
+    fn has_watermark(&self) -> bool {
+        self.fault == Fault::Reverted(Witness::Watermark) && self.third == ThirdReplica::Ejected
+    }
+
+    /// Whether b, the only sound device with the last writes, returns after the others have had time to go on.
+    fn is_good_copy_late(&self) -> bool {
+        self.third != ThirdReplica::InSync && self.order[2] == 1
+    }
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [first, second, last] = self.order.map(|position| ["a", "b", "c"][position]);
+        let overdue = if self.is_last_overdue { " (overdue)" } else { "" };
+        let Case { fault, third, .. } = self;
+        write!(f, "{fault:?}, c {third:?}, order {first} {second} {last}{overdue}")
+    }
+}
+
+/// The result of a case that has kept the guarantee.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Verdict {
+    /// All reads were right, and none has waited once two nodes were up.
+    Right,
+    /// Reads have waited for the last node, and were right.
+    RightAfterWait,
+    /// Reads have failed after the wait for b had timed out. They were right once b had returned.
+    ErrorAfterTimeout,
+    /// The last write was discarded after the wait for b had timed out. The node of b has saved it.
+    DiscardedAndSaved,
+    /// The disk has lost its last commits without a trace. The replica of b has proved that, and was kept.
+    UnnoticedLossReported,
+    /// The disk has lost its last commits without a trace, and no watermark of b covered them.
+    UnnoticedLoss,
+}
+
+impl Verdict {
+    /// Returns a description for the table of results.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Verdict::Right => "right",
+            Verdict::RightAfterWait => "waited, then right",
+            Verdict::ErrorAfterTimeout => "exception: the wait timed out, and reads failed until the device returned",
+            Verdict::DiscardedAndSaved => "exception: the wait timed out, and the returning node saved the write",
+            Verdict::UnnoticedLossReported => "exception: last commits lost without a trace, reported afterwards",
+            Verdict::UnnoticedLoss => "exception: last commits lost without a trace",
+        }
+    }
+}
+
+/// The result of one case.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    /// The case.
+    pub case: Case,
+    /// The simulator's report. If it has a violation, the case has broken the guarantee.
+    pub report: Report,
+    /// How the case has kept the guarantee. Meaningless after a violation.
+    pub verdict: Verdict,
+}
+
+/// The results of many cases.
+#[derive(Clone, Debug, Default)]
+pub struct Totals {
+    /// The number of cases with each verdict.
+    pub verdicts: BTreeMap<Verdict, u64>,
+    /// The cases in which a's store has refused its disk, so that the operator has replaced it.
+    pub disks_replaced: u64,
+    /// The cases that have broken the guarantee.
+    pub failed: Vec<Outcome>,
+}
+
+impl Tally for Totals {
+    type Outcome = Outcome;
+
+    fn add(&mut self, outcome: Outcome) {
+        self.disks_replaced += u64::from(outcome.report.stats.count("bad-disk-replaced") > 0);
+        match outcome.report.broken {
+            Some(_) => self.failed.push(outcome),
+            None => *self.verdicts.entry(outcome.verdict).or_default() += 1,
+        }
+    }
+
+    fn failures(&self) -> usize {
+        self.failed.len()
+    }
+}
+
+/// Runs `case`, with the bug `planted`.
+pub fn run(case: Case, planted: Planted, keep: Keep) -> Outcome {
+    let mut options = Options {
+        metas: 1,
+        nodes: 3,
+        clients: 1,
+        tiny_limits: true,
+        rot: true,
+        probe_permille: 0,
+        network: NetworkOptions::calm(Duration::from_micros(100)),
+        rebuild_after: REBUILD_AFTER,
+        ending: Ending::Held,
+        planted,
+        ..Options::new(1, &Scenario::Calm.with(&[]))
+    };
+    options.draw.features.insert(Feature::CorruptStore);
+    options.volumes.truncate(1);
+    options.set_copies(3);
+    let volume = &mut options.volumes[0];
+    (volume.bytes, volume.regions, volume.allow_single_replica) = (1 << 20, vec![(0, BLOCKS)], false);
+    let mut verdict = Verdict::Right;
+    let (report, _) = run_script(options, keep, |world| {
+        verdict = world.run_case(case)?;
+        Ok(Checked::default())
+    });
+    Outcome { case, report, verdict }
+}
+
+impl World {
+    fn run_case(&mut self, case: Case) -> Result<Verdict, Violation> {
+        let a = self.victim();
+        let nodes = [a, (a + 1) % 3, (a + 2) % 3];
+        self.bad_disk.keeps_unnoticed_losses = true;
+        self.write_and_cut_power(case, nodes)?;
+        let is_unnoticed = self.has_unnoticed_loss() && case.is_good_copy_late();
+        let has_waited = self.return_and_read(case, nodes)?;
+
+        let volume = self.volumes[0].created.id;
+        let used = |world: &World, name| world.excused.counts().contains_key(name);
+        let is_saved = self.has_event(volume, |it| matches!(it, EventDetails::WritesSalvaged { .. }));
+        let needed_operator = used(self, OPERATOR_NEEDED.name) || used(self, LATE_WRITES_DISMISSED.name);
+        let has_timed_out = self.has_wait_timed_out(volume) && case.is_good_copy_late() && case.is_last_overdue;
+        match self.check_history() {
+            Err(_) if has_timed_out && is_saved => Ok(Verdict::DiscardedAndSaved),
+            Err(_) if is_unnoticed && needed_operator => Ok(Verdict::UnnoticedLossReported),
+            Err(_) if is_unnoticed && !case.has_watermark() => Ok(Verdict::UnnoticedLoss),
+            Err(violation) => Err(violation),
+            // The node reports the writes that it has saved, even if it has also repaired the others with them.
+            Ok(_) if needed_operator && !(has_timed_out && is_saved) => {
+                Err(self.broken("no operator is needed without a loss", case.to_string()))
+            }
+            Ok(_) if self.errors.is_empty() && has_waited => Ok(Verdict::RightAfterWait),
+            Ok(_) if self.errors.is_empty() => Ok(Verdict::Right),
+            Ok(_) if has_timed_out => Ok(Verdict::ErrorAfterTimeout),
+            Ok(_) => Err(self.broken("no error without a cause", format!("{:?}", self.errors))),
+        }
+    }
+
+    fn write_and_cut_power(&mut self, case: Case, [a, b, c]: [u8; 3]) -> Result<(), Violation> {
+        self.set_up()?;
+        let session = self.open(0, 0)?;
+        self.await_step("the volume opens", |world| {
+            world.sessions[session].phase == SessionPhase::Open
+        })?;
+        (0..EARLIER_WRITES).try_for_each(|write| self.write_block(session, write % BLOCKS))?;
+        self.pass(Duration::from_secs(1))?;
+        if case.third == ThirdReplica::Ejected {
+            self.kill(Process::Node(c), true);
+            let group = self.group_at(0, 0);
+            self.await_step("c is ejected", |world| {
+                world.in_sync_nodes(group).is_some_and(|nodes| !nodes.contains(&c))
+            })?;
+            self.pass(Duration::from_secs(1))?;
+        }
+        let earlier = self.disks[usize::from(a)].device.clone();
+        self.slots.get_mut(&Process::Node(c)).expect("it has run").frozen +=
+            u32::from(case.third == ThirdReplica::Lagging);
+        (0..BLOCKS).try_for_each(|block| self.write_block(session, block))?;
+        // All running members finish the write, and none has yet confirmed it with a further commit.
+        self.pass(self.options.network.delay * 4)?;
+        let is_idle = |world: &mut World| world.disks[usize::from(a)].device.in_flight().next().is_none();
+        self.await_step("a commits the last write", is_idle)?;
+        if case.fault == Fault::Reverted(Witness::Meta) {
+            // Without a holder, c stays as it is.
+            self.kill(Process::Client(0), true);
+            self.pass(REPORT_INTERVAL)?;
+        }
+        let frozen = (case.fault == Fault::Reverted(Witness::Watermark)).then_some(Process::Node(b));
+        for process in self.processes() {
+            match Some(process) == frozen {
+                true => self.slots.get_mut(&process).expect("it runs").frozen = 1,
+                false => self.kill(process, true),
+            }
+        }
+        self.slots.get_mut(&Process::Node(c)).expect("it has run").frozen = 0;
+        match case.fault {
+            Fault::Blocks(target, kind) => self.hit_blocks(a, target, kind),
+            Fault::Reverted(_) => {
+                let disk = &mut self.disks[usize::from(a)];
+                let durable_commit = disk.durable_commit;
+                disk.revert(self.schedule.now(), earlier);
+                disk.durable_commit = durable_commit;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_block(&mut self, session: usize, block: u64) -> Result<(), Violation> {
+        self.submit(session, Plan::write(block, 1))?;
+        self.await_step("a write ends", |world| world.guest_health.oldest_request().is_none())
+    }
+
+    fn await_step(&mut self, step: &str, is_done: impl FnMut(&mut World) -> bool) -> Result<(), Violation> {
+        self.collect_network();
+        match self.run_until(STEP_BOUND, is_done)? {
+            true => Ok(()),
+            false => Err(self.broken("all I/O completes once everything has healed", format!("never: {step}"))),
+        }
+    }
+
+    /// Returns the places of `target` on the disk of `node`.
+    fn places_of(&self, node: u8, target: Target) -> Vec<DeviceBlock> {
+        let disk = &self.disks[usize::from(node)];
+        let kinds = structures_on(&disk.device);
+        let mut newest_first = Vec::new();
+        for at in disk.written.iter().rev() {
+            if !newest_first.contains(at) {
+                newest_first.push(*at);
+            }
+        }
+        let block_at = |at: &DeviceBlock| content_of(disk.device.peek(*at)).map(|content| content.block);
+        let newest_of = |block: u64| newest_first.iter().copied().find(|at| block_at(at) == Some(block));
+        let all = |kind: Kind| {
+            let places = newest_first.iter().copied();
+            Vec::from_iter(places.filter(|at| kinds.get(at) == Some(&kind) && block_at(at).is_none()))
+        };
+        match target {
+            Target::Data => Vec::from_iter((0..BLOCKS - 1).filter_map(newest_of)),
+            Target::LastCommitData => Vec::from_iter(newest_of(BLOCKS - 1)),
+            Target::LastCommitRecord => vec![all(Kind::Record)[0]],
+            Target::OlderLog => vec![all(Kind::Record)[1]],
+            Target::Index => all(Kind::Page),
+            Target::CheckpointHeader => vec![all(Kind::Checkpoint)[0]],
+            Target::CheckpointDirectory => vec![all(Kind::Directory)[0]],
+            Target::Superblock => vec![DeviceBlock(0)],
+        }
+    }
+
+    fn hit_blocks(&mut self, node: u8, target: Target, kind: BlockFault) {
+        let places = self.places_of(node, target);
+        assert!(!places.is_empty(), "the disk has no block of {target:?}");
+        // The wrong content is of the same sort, so that it looks valid.
+        let other = match target {
+            Target::Data => Target::LastCommitData,
+            Target::LastCommitData => Target::Data,
+            Target::LastCommitRecord => Target::OlderLog,
+            _ => Target::LastCommitRecord,
+        };
+        let other = self.places_of(node, other)[0];
+        let disk = &mut self.disks[usize::from(node)];
+        for at in places {
+            match kind {
+                BlockFault::BitFlip => disk.flip_bit(at, 8 * 40),
+                BlockFault::LostWrite => {
+                    let before = disk
+                        .device
+                        .last_write(at)
+                        .map_or([0; BLOCK_BYTES], |(_, before)| *before);
+                    disk.overwrite(at, &before);
+                }
+                BlockFault::StaleSector => {
+                    let mut mixed = *disk.device.peek(at);
+                    let before = disk
+                        .device
+                        .last_write(at)
+                        .map_or([0; BLOCK_BYTES], |(_, before)| *before);
+                    mixed[..SECTOR_BYTES].copy_from_slice(&before[..SECTOR_BYTES]);
+                    disk.overwrite(at, &mixed);
+                }
+                BlockFault::MisdirectedWrite => {
+                    let content = *disk.device.peek(other);
+                    disk.overwrite(at, &content);
+                }
+                BlockFault::MisdirectedRead => disk.misdirect_read_of(at, other),
+                BlockFault::BadSector => disk.spoil_sector(at),
+            }
+        }
+    }
+
+    /// Starts the nodes in the order of `case`, and reads all blocks after each. Returns whether reads have waited for
+    /// the last one.
+    fn return_and_read(&mut self, case: Case, nodes: [u8; 3]) -> Result<bool, Violation> {
+        self.start(Process::Meta(0))?;
+        self.start(Process::Client(0))?;
+        let session = self.open(0, 0)?;
+        self.await_step("the volume opens", |world| {
+            world.sessions[session].phase == SessionPhase::Open
+        })?;
+        let mut has_waited = false;
+        for (step, position) in case.order.into_iter().enumerate() {
+            if step == 2 {
+                has_waited = self.guest_health.oldest_request().is_some();
+                self.pass(if case.is_last_overdue {
+                    REBUILD_AFTER + RETURN_GAP
+                } else {
+                    Duration::ZERO
+                })?;
+            }
+            let node = nodes[position];
+            self.slots.get_mut(&Process::Node(node)).expect("it has run").frozen = 0;
+            self.thaw(Process::Node(node))?;
+            self.start(Process::Node(node))?;
+            self.start(Process::RepairWorker(node))?;
+            (0..BLOCKS).try_for_each(|block| self.submit(session, Plan::read(block, 1)))?;
+            self.collect_network();
+            self.pass(RETURN_GAP)?;
+        }
+        self.begin_bad_disk();
+        self.faulting.healed_at = Some(self.now());
+        self.complete()?;
+        self.come_to_rest()?;
+        let errors = self.errors.clone();
+        self.read_everything()?;
+        match self.errors == errors {
+            true => Ok(has_waited),
+            false => Err(self.broken(
+                "no error without a cause",
+                "a read fails although all nodes are up".to_string(),
+            )),
+        }
+    }
+}

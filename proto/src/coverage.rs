@@ -1,7 +1,7 @@
 //! Coverage marks: counters at the branches where a rule, or the fix of a past bug, changes the outcome. With them the
 //! tests of the simulator assert that its seeds still reach these cases.
 //!
-//! They count only in a build with the feature `canary`. Otherwise the compiler removes them.
+//! Coverage marks count only in a build with the feature `canary`. Otherwise the compiler removes them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

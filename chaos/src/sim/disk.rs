@@ -31,11 +31,11 @@ pub struct DiskErrors {
 /// A way in which a simulated disk silently mishandles a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lie {
-    /// It writes nothing.
+    /// The disk writes nothing.
     Lost,
-    /// It writes so many blocks further on, unless the store has blocks of its own there.
+    /// The disk writes this many blocks further on, unless the store has blocks of its own there.
     Misdirected(u64),
-    /// It writes to this place.
+    /// The disk writes to this block instead.
     Onto(DeviceBlock),
 }
 

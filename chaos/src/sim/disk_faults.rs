@@ -93,18 +93,18 @@ pub enum Witness {
     Meta,
     /// The node of b keeps its power, and so its watermark. It is frozen until it returns.
     Watermark,
-    /// There is none.
+    /// Nothing keeps a record of these writes.
     Nobody,
 }
 
 /// The state of c during the last few writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ThirdReplica {
-    /// It gets the writes.
+    /// Replica c receives the writes.
     InSync,
-    /// It is frozen, and still a member.
+    /// Replica c is frozen, and is still a member.
     Lagging,
-    /// It is down, and was ejected.
+    /// Replica c is down, and was ejected.
     Ejected,
 }
 

@@ -17,9 +17,9 @@ pub struct Excuse {
     pub name: &'static str,
     /// The outcome that is accepted, and its blocks.
     pub what: &'static str,
-    /// For how long.
+    /// The period during which the outcome is accepted.
     pub when: &'static str,
-    /// Why.
+    /// The reason why the outcome is accepted.
     pub reason: Reason,
 }
 

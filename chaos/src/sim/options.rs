@@ -127,7 +127,7 @@ pub enum Focus {
 pub struct Options {
     /// From which it all follows.
     pub seed: u64,
-    /// Its scenario and features, from which the other fields follow.
+    /// The seed's scenario and features, from which the other fields follow.
     pub draw: Draw,
     /// Metadata servers.
     pub metas: u8,

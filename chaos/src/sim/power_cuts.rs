@@ -60,11 +60,11 @@ pub struct Totals {
 pub struct Counts {
     /// The number of power cuts.
     pub cuts: u64,
-    /// Those that have torn a write on some device.
+    /// The number of power cuts that have torn a write on some device.
     pub torn: u64,
     /// The volumes in all of these clusters.
     pub volumes: u64,
-    /// Those for which the leader has reported a wait for a device.
+    /// The number of volumes for which the leader has reported a wait for a device.
     pub volumes_waited: u64,
     /// The longest time that a read has taken after the cut.
     pub longest_read: Duration,

@@ -53,7 +53,7 @@ pub struct Report {
     pub seed: u64,
     /// What is broken; `None` if nothing is.
     pub broken: Option<Violation>,
-    /// Its scenario and features.
+    /// The seed's scenario and features.
     pub draw: Draw,
     /// What the seed chose.
     pub options: String,

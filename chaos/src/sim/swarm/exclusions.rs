@@ -70,11 +70,11 @@ impl fmt::Display for Reason {
 /// No part of `one` meets a part of `other` in a seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Exclusion {
-    /// One side.
+    /// The parts that are never drawn together with a part of `other`.
     pub one: &'static [Part],
-    /// The other side.
+    /// The parts that are never drawn together with a part of `one`.
     pub other: &'static [Part],
-    /// Why.
+    /// The reason why these parts are kept apart.
     pub reason: Reason,
 }
 

@@ -63,7 +63,7 @@ table! {
         Zombies = ("zombies", 90),
         /// Successive holders reach different members of a group.
         SplitHolders = ("split-holders", 200),
-        /// The same, and their requests arrive late, on connections that have closed.
+        /// Successive holders reach different members, and their requests arrive late, on closed connections.
         Strays = ("strays", 60),
         /// Only one node is ever at fault, so no I/O may wait for long.
         SingleFault = ("single-fault", 80),
@@ -77,7 +77,7 @@ table! {
         MissedRepair = ("missed-repair", 5),
         /// A write of the older holder waits in one device during the take-over.
         HeldWrite = ("held-write", 3),
-        /// Of the members that an early read asks, only one that lags responds in time.
+        /// An early read asks several members, and only a lagging member responds in time.
         LateWitness = ("late-witness", 7),
         /// A device that stands in for a missing member is lost, and that member returns.
         LostStandIn = ("lost-stand-in", 5),
@@ -326,9 +326,9 @@ impl fmt::Display for Overrides {
 /// The scenario and the features of one seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Draw {
-    /// Its scenario.
+    /// The seed's scenario.
     pub scenario: Scenario,
-    /// Its features, of which none excludes another or the scenario.
+    /// The seed's features. No feature excludes another feature or the scenario.
     pub features: BTreeSet<Feature>,
 }
 

@@ -65,7 +65,7 @@ impl State {
     /// list of changes has such blocks, so the existing snapshots and bookmarks stop being bases for these lists. The
     /// next backup and the next round of a mirror then compare hashes (rules BK5 and MR14).
     ///
-    /// The same applies to the volume's clones, because they read from its snapshots.
+    /// The volume's clones lose their bases too, because they read from its snapshots.
     pub(in crate::state) fn note_reverted(&mut self, id: VolumeId) {
         let (mut pending, mut visited) = (vec![id], BTreeSet::new());
         while let Some(id) = pending.pop() {

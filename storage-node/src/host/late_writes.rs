@@ -15,7 +15,7 @@ use cairn_proto::time::Time;
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::data::collect_cost;
-use super::limits::{CHECK_BYTES_MAX, CHECK_READ_ATTEMPTS};
+use super::limits::{CHECK_BYTES_MAX, CHECK_READ_ATTEMPTS, FAILING_CHECKS_MAX};
 use super::{DeviceHost, QueuedRequest, ReplicaStore, Task};
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 use crate::store::{StoreError, StoreReply, StoreRequest};
@@ -85,13 +85,13 @@ impl WriteCheck {
     /// group would have had no doubt if it had seen that.
     fn wants(&self, run: &Run) -> bool {
         let version = run.state.version;
-        let is_earlier = version.generation() <= self.generation;
-        let replaces = |write: &Doubt| version == write.version || (version > write.version && is_earlier);
+        let may_be_discarded = version.generation() <= self.generation;
+        let replaces = |write: &Doubt| version == write.version || (version > write.version && may_be_discarded);
         let is_listed = self
             .writes
             .iter()
             .any(|write| write.range.overlaps(&run.range) && replaces(write));
-        let is_unlisted = is_earlier && self.unlisted_from.is_some_and(|from| version >= from);
+        let is_unlisted = may_be_discarded && self.unlisted_from.is_some_and(|from| version >= from);
         matches!(run.state.content, Content::Data(_) | Content::Damaged) && (is_listed || is_unlisted)
     }
 }
@@ -102,13 +102,17 @@ pub(super) struct Checks {
     queued: VecDeque<WriteCheck>,
     running: Option<RunningCheck>,
     finished: Vec<CheckOutcome>,
-    /// For each check that has failed to read a block, by id: how often it has.
+    /// For each check that has failed to read a block, by id: how often it has. The caller omits a check between
+    /// its attempts, so a withdrawn check can't be recognised. The oldest entries give way to new ones instead.
     failed_reads: BTreeMap<u64, u32>,
 }
 
 impl Checks {
     /// Counts that check `id` could not read a block. Returns false if it has tried often enough.
     fn count_failed_read(&mut self, id: u64) -> bool {
+        if self.failed_reads.len() >= FAILING_CHECKS_MAX && !self.failed_reads.contains_key(&id) {
+            self.failed_reads.pop_first();
+        }
         let count = self.failed_reads.entry(id).or_default();
         *count += 1;
         let may_retry = *count < CHECK_READ_ATTEMPTS;
@@ -281,5 +285,17 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.finish_check((running.check, Err(error)));
         }
         self.continue_check(running);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_of_withdrawn_checks_are_bounded() {
+        let mut checks = Checks::default();
+        (0..2 * FAILING_CHECKS_MAX as u64).for_each(|id| assert!(checks.count_failed_read(id)));
+        assert_eq!(checks.failed_reads.len(), FAILING_CHECKS_MAX);
     }
 }

@@ -101,6 +101,8 @@ pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
 pub const CHECK_BYTES_MAX: usize = 128 << 20;
 /// Attempts after which a search for discarded writes gives up on the blocks that it can't read. They are 10 s apart.
 pub const CHECK_READ_ATTEMPTS: u32 = 30;
+/// Maximum number of searches for discarded writes whose attempts are counted. The leader requests far fewer at a time.
+pub const FAILING_CHECKS_MAX: usize = 256;
 /// Number of connections that one client (identified by its TLS key) may keep when the device is at its total
 /// connection limit. This is more than a process that exports volumes to VMs needs.
 pub const CONNECTIONS_PER_KEY_KEPT: usize = 32;

@@ -112,6 +112,11 @@ impl ReplicaDoubts {
     }
 }
 
+/// Returns true if the device of `replica` has lost commits, or the replica itself, and has not been refilled since.
+fn may_lack_any_block(replica: &Replica) -> bool {
+    replica.doubts.is_reverted || replica.has_lost_commits
+}
+
 /// Iterates over the writes that only `replica` had, that it has lost, and that have not been overwritten since.
 fn lacking_writes(replica: &Replica) -> impl Iterator<Item = Doubt> {
     let writes = replica.doubts.lost_writes.iter().copied();
@@ -256,13 +261,13 @@ impl Group {
         if !is_only_copy || self.is_renewal_due || self.awaits_renewal {
             return SlotMask::NONE;
         }
-        let lacking = self.slots(|replica| replica.doubts.is_reverted || lacking_writes(replica).next().is_some());
+        let lacking = self.slots(|replica| may_lack_any_block(replica) || lacking_writes(replica).next().is_some());
         lacking.and(self.in_sync)
     }
 
     /// Returns the writes that the only member has lost, oldest first. Empty if any block may be affected.
     pub(super) fn writes_lost_by_only_member(&self) -> Vec<Doubt> {
-        let members = self.only_member_with_loss().minus(self.reverted());
+        let members = self.only_member_with_loss().minus(self.slots(may_lack_any_block));
         let writes = members.iter().flat_map(|slot| lacking_writes(&self.replicas[slot]));
         let mut writes: Vec<Doubt> = writes.collect();
         writes.sort_by_key(|write| write.version);

@@ -634,6 +634,18 @@ fn only_member_that_has_lost_commits_is_not_read_until_the_loss_is_accepted_for_
     check_served_after_renewal(&mut world);
 }
 
+#[test]
+fn only_member_whose_replica_is_gone_waits_for_an_operator() {
+    let mut world = single_replica();
+    world.crash(A);
+    world.devices[A].blocks.clear();
+    world.devices[A].groups.clear();
+    come_back(&mut world, 0, A);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    let wait = world.run_until_wait(0);
+    assert!(wait.is_loss_of_only_member() && wait.writes.is_empty(), "{wait:?}");
+}
+
 /// Cuts the power of a while it stores a write of `block`, and starts it again.
 fn tear_write(world: &mut World, block: u32) {
     assert!(world.submit(0, range(block, 1), true));

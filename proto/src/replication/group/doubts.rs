@@ -310,9 +310,14 @@ impl Group {
     /// lost since (rule FD9). `own` is its version of a block of which the group has only an older one.
     pub(super) fn proves_loss(&self, cx: &Context, target: Slot, own: Version) -> bool {
         let replica = &self.replicas[target];
+        // The writes that a generation gives up on purpose are older than itself. So its own writes remain a proof,
+        // although the watermark no longer shortens a resync (rule 72).
+        let may_be_given_up = own.generation() < cx.views.lineage.views.rewritten
+            || self.config.origin.loss_accepted
+            || self.has_dropped_writes;
         replica.role == Role::Joining
             && own <= replica.stable
-            && !self.is_watermark_outdated(cx, target)
+            && !may_be_given_up
             && !cx.has_bug(Planted::NewerReplicaOverwritten)
     }
 

@@ -275,6 +275,19 @@ fn late_member_whose_watermark_proves_a_loss_is_kept_until_that_is_accepted() {
     assert_eq!(value(&world, B) != newest, BUILT_IN);
 }
 
+#[test]
+fn late_member_proves_a_loss_in_the_generation_that_has_flattened_the_volume() {
+    let (mut world, _) = reverted(Planted::Nothing);
+    let newest = value(&world, B);
+    world.meta.lineage.views.rewritten = world.meta.generation;
+    let h = attach(&mut world);
+    world.run_until("b is ejected", |world| is_served(world, h) && !is_in_sync(world, B));
+    restart_with_watermarks(&mut world, B);
+    world.connect(h, B);
+    assert_eq!(world.run_until_wait(h).cause, WaitCause::NewerReplica);
+    assert_eq!(value(&world, B), newest);
+}
+
 /// a and b acknowledge a write that c misses. All crash, the write is corrupted on a, and b stays down.
 fn corrupted_last_commit(planted: Planted) -> (World, usize) {
     let mut world = written(planted);

@@ -130,7 +130,7 @@ impl Group {
     }
 
     /// Returns true if the group's blocks may have changed, or gone back, below the watermark of the replica `target`.
-    pub(crate) fn is_watermark_outdated(&self, cx: &Context, target: Slot) -> bool {
+    fn is_watermark_outdated(&self, cx: &Context, target: Slot) -> bool {
         self.replicas[target].stable.generation() <= cx.views.lineage.views.rewritten
             || self.config.origin.loss_accepted
             || self.has_dropped_writes

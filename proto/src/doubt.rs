@@ -46,6 +46,9 @@ pub struct Doubts {
     pub recorded_at: CommitSeq,
     /// True if the device has lost commits that it had acknowledged, so that any block may be out of date.
     pub has_lost_commits: bool,
+    /// Set if there were too many writes, so that several were merged into one with their highest version. Each of
+    /// `writes` may then stand for any write from this version on.
+    pub merged_from: Option<Version>,
     /// The writes in doubt; at most [`DOUBTS_MAX`]. A replica that would have more counts as having lost commits.
     pub writes: Vec<Doubt>,
 }
@@ -56,14 +59,20 @@ impl Doubts {
         !self.has_lost_commits && self.writes.is_empty()
     }
 
-    /// Appends the wire encoding: `recorded_at` as `u64`, `has_lost_commits` as `u8`, three zero bytes, the number of
-    /// writes as `u32`, and the writes.
+    /// Appends the wire encoding: `recorded_at` as `u64`, `has_lost_commits` as `u8`, three zero bytes,
+    /// `merged_from` as `u64` (zero for none), the number of writes as `u32`, and the writes.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_u64(self.recorded_at.0);
         out.put_u8(self.has_lost_commits.into());
         out.put_bytes(&[0; 3]);
+        out.put_u64(self.merged_from.unwrap_or_default().to_bits());
         out.put_u32(u32::try_from(self.writes.len()).expect("doubts are bounded"));
         self.writes.iter().for_each(|write| write.encode(out));
+    }
+
+    /// Decodes the field [`merged_from`](Self::merged_from), which devices also store.
+    pub fn decode_merged_from(reader: &mut Reader<'_>) -> Result<Option<Version>, DecodeError> {
+        Ok(Some(Version::from_bits(reader.u64()?)).filter(|it| *it != Version::ZERO))
     }
 
     /// Decodes the output of [`encode`](Self::encode).
@@ -71,10 +80,12 @@ impl Doubts {
         let recorded_at = CommitSeq(reader.u64()?);
         let has_lost_commits = reader.bool("lost commits")?;
         reader.zeroes(3)?;
+        let merged_from = Doubts::decode_merged_from(reader)?;
         let count = reader.count("doubts", DOUBTS_MAX)?;
         Ok(Doubts {
             recorded_at,
             has_lost_commits,
+            merged_from,
             writes: (0..count).map(|_| Doubt::decode(reader)).collect::<Result<_, _>>()?,
         })
     }

@@ -129,6 +129,8 @@ impl DoubtTable {
         doubts.recorded_at = commit;
         doubts.writes.extend(writes);
         if doubts.writes.len() > DOUBTS_MAX {
+            let versions = doubts.writes.iter().map(|write| write.version);
+            doubts.merged_from = versions.chain(doubts.merged_from).min();
             doubts.writes = coalesce(&doubts.writes, views);
         }
         if doubts.writes.len() > DOUBTS_MAX {

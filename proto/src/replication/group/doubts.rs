@@ -49,6 +49,11 @@ impl ReplicaDoubts {
         }
     }
 
+    /// Returns the lowest version for which one of [`writes`](Self::writes) may stand, if the device has merged them.
+    pub(super) fn merged_from(&self) -> Option<Version> {
+        self.reported.merged_from.filter(|_| !self.writes().is_empty())
+    }
+
     /// Returns true if the replica may have lost a write to `range` that is newer than `version`.
     pub(super) fn has_write_above(&self, range: BlockRange, version: Version) -> bool {
         let mut writes = self.writes().iter();

@@ -117,6 +117,14 @@ impl Group {
             _ => Vec::new(),
         };
         if cause == WaitCause::UndecidedWrites {
+            // An awaited device saves the named version and later ones, and a merged doubt hides earlier ones.
+            let merged = self
+                .in_sync
+                .iter()
+                .filter_map(|slot| self.replicas[slot].doubts.merged_from());
+            if let Some(oldest) = merged.min() {
+                writes.iter_mut().for_each(|it| it.version = it.version.min(oldest));
+            }
             // The lowest version makes an awaited device save whichever version of these blocks it has (rule FD11).
             let held_back = self
                 .joining

@@ -302,6 +302,18 @@ fn corrupted_last_commit(planted: Planted) -> (World, usize) {
 }
 
 #[test]
+fn wait_for_merged_doubts_names_their_lowest_version() {
+    let (mut world, h) = corrupted_last_commit(Planted::Nothing);
+    world.abandon(h);
+    let doubts = world.devices[A].doubts.get_mut(&GroupIndex(0)).unwrap();
+    let oldest = Version::new(doubts.writes[0].version.generation(), Seq::new(1).unwrap());
+    assert!(oldest < doubts.writes[0].version);
+    doubts.merged_from = Some(oldest);
+    let h = attach(&mut world);
+    assert_eq!(world.run_until_wait(h).writes[0].version, oldest);
+}
+
+#[test]
 fn write_in_doubt_blocks_only_its_own_reads_until_the_missing_member_returns() {
     let (mut world, h) = corrupted_last_commit(Planted::Nothing);
     let newest = value(&world, B);
@@ -744,6 +756,7 @@ fn discarded_write_stays_undone_if_the_resync_copy_is_corrupted() {
         let doubts = Doubts {
             recorded_at: CommitSeq(copied_at),
             has_lost_commits: false,
+            merged_from: None,
             writes: vec![Doubt { range, version }],
         };
         a.doubts.insert(GroupIndex(0), doubts);

@@ -148,6 +148,7 @@ impl DirectoryWriter {
                 put_group(out, *group);
                 out.put_u64(doubts.recorded_at.0);
                 out.put_u8(doubts.has_lost_commits.into());
+                out.put_u64(doubts.merged_from.unwrap_or_default().to_bits());
             });
             for write in &doubts.writes {
                 self.add(24, |out| {
@@ -407,6 +408,7 @@ fn decode_doubts(number: u8, body: &mut Reader<'_>) -> Result<DoubtEntry, Decode
     let doubts = Doubts {
         recorded_at: CommitSeq(body.u64()?),
         has_lost_commits: body.bool("lost commits")?,
+        merged_from: Doubts::decode_merged_from(body)?,
         writes: Vec::new(),
     };
     Ok(DoubtEntry::Replica(group, doubts))
@@ -481,7 +483,7 @@ pub(crate) fn recent_blocks_max(recent: &RecentChanges) -> u64 {
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
 const CHECK_ENTRY_BYTES: usize = HEAD_BYTES + 11;
-const DOUBTS_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 9;
+const DOUBTS_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 17;
 const DOUBT_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + Doubt::WIRE_BYTES;
 const COMPRESSED_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 20;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + HOME_BYTES + 8;

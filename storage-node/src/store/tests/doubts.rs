@@ -199,6 +199,7 @@ fn damaged_write_keeps_old_content_and_rest_of_its_batch_applies() {
     let expected = Doubts {
         recorded_at: CommitSeq(rig.store.recovered_seq().0 + 1),
         has_lost_commits: false,
+        merged_from: None,
         writes: vec![Doubt {
             range: range(0, 10, 2),
             version: version(3),
@@ -302,6 +303,7 @@ fn too_many_doubts_are_coalesced_instead_of_marking_the_replica() {
         (doubts.has_lost_commits, doubts.writes.len(), table.writes()),
         (false, 2, 2)
     );
+    assert_eq!(doubts.merged_from, Some(version(1)));
     for write in writes {
         let covers = |it: &Doubt| it.range.overlaps(&write.range) && it.version >= write.version;
         assert!(doubts.writes.iter().any(covers));

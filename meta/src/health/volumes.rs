@@ -252,7 +252,7 @@ pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Ve
                 _ => format!(" (`cairn volume show {name}` lists more)"),
             };
             let message = format!("{}{more}. {}", all[0].message, all[0].remedy);
-            let code = match cluster.state.kept_replicas().any(|(group, ..)| group.volume == id) {
+            let code = match cluster.state.kept_replicas_of(id).next().is_some() {
                 true => ProblemCode::WritesMissing,
                 false => ProblemCode::NewerReplica,
             };

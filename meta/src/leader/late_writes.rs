@@ -128,8 +128,7 @@ pub(crate) fn volumes(state: &State) -> BTreeSet<VolumeId> {
 pub fn of_volume(state: &State, volume: VolumeId) -> Vec<LateWrites> {
     let name = state.volumes()[&volume].display_name();
     let accept = format!("`cairn volume adopt {name} --accept-loss`");
-    let kept = state.kept_replicas().filter(|(group, ..)| group.volume == volume);
-    let kept = kept.map(|(group, device, id)| {
+    let kept = state.kept_replicas_of(volume).map(|(group, device, id)| {
         let on = state.describe_device(&device);
         LateWrites {
             id,

@@ -23,10 +23,14 @@ use crate::limits::{DEFERRED_ACCEPTANCE_MS, REPAIR_STUCK_MS, TENANT_WAIT_MIN_MS,
 use crate::state::Refusal;
 use crate::state::access::Caller;
 use crate::state::access::tests::caller;
-use crate::state::command::{AcceptLoss, Attach, Detach};
+use crate::state::command::{
+    AcceptLoss, Attach, ConfigureGroups, Detach, EndWaits, GroupChange, NoteWriteChecks, VolumeRef,
+};
 use crate::state::events::EventKind;
 use crate::state::history::tests::{V, W, clone};
 use crate::state::protection::tests::{key_owner, lock};
+use crate::state::replicas::late_writes::CheckResult;
+use crate::state::replicas::waits::{WaitEnd, WaitEnding};
 use crate::state::tests::{Fixture, attach, by_name, device};
 
 /// Returns a cluster whose node 1 is down, and in which the returned hypervisor has attached volume `v`.
@@ -671,6 +675,59 @@ fn a_tenant_cannot_make_a_running_device_save_blocks() {
         TENANT_WAIT_MIN_MS / 1000 + 4
     ));
     assert_eq!(requested_checks(&mut rig, 1), []);
+}
+
+#[test]
+fn joining_device_of_a_tenant_is_searched_once_for_each_absence() {
+    let (mut rig, tenant) = with_tenant();
+    rig.apply_as(&tenant, attach("acme/v", 1, false));
+    let mut fixture = Fixture(rig.state().clone());
+    let epoch = |fixture: &Fixture| fixture.0.groups()[&GROUP].epoch.0;
+    for (number, is_searched) in [(1, true), (2, false)] {
+        let join = ConfigureGroups {
+            volume: VolumeRef::Id(V),
+            generation: fixture.0.volumes()[&V].generation,
+            changes: vec![GroupChange {
+                index: GROUP.index,
+                epoch: Epoch(epoch(&fixture)),
+                in_sync: vec![device(1), device(2)],
+                joining: vec![device(3)],
+                cause: String::new(),
+            }],
+        };
+        let generation = join.generation;
+        fixture.apply(join).unwrap();
+        assert_eq!(fixture.0.groups()[&GROUP].joining, [device(3)]);
+        let wait = wait(WaitCause::UndecidedWrites);
+        let end = WaitEnd {
+            group: GROUP,
+            generation,
+            number,
+            subject: (&wait).into(),
+            writes: wait.writes,
+            blocks: wait.blocks,
+            ending: WaitEnding::TimedOut,
+        };
+        let (waits, newer_replicas) = (vec![end], Vec::new());
+        fixture.apply(EndWaits { waits, newer_replicas }).unwrap();
+        let key = (device(3), GROUP);
+        let check = fixture.0.write_checks().get(&key).map(|it| it.id);
+        assert_eq!(check.is_some(), is_searched);
+        let nothing = check.map(|id| {
+            (
+                key,
+                CheckResult {
+                    id,
+                    ..Default::default()
+                },
+            )
+        });
+        fixture
+            .apply(NoteWriteChecks {
+                results: Vec::from_iter(nothing),
+            })
+            .unwrap();
+    }
 }
 
 /// Whether changes can be listed since all snapshots and bookmarks of volume `id`.

@@ -176,6 +176,16 @@ impl State {
         Err(Refusal::new(Code::HoldsReplicas, message))
     }
 
+    /// Iterates over the kept replicas of `volume`, each with the id of its record.
+    pub(crate) fn kept_replicas_of(&self, volume: VolumeId) -> impl Iterator<Item = (GroupId, DeviceId, u64)> {
+        let later = self
+            .late_writes
+            .kept
+            .range((*groups_of(volume).start(), DeviceId::default())..);
+        let own = later.take_while(move |((group, _), _)| group.volume == volume);
+        own.map(|((group, device), id)| (*group, *device, *id))
+    }
+
     /// Iterates over the kept replicas, each with the id of its record.
     pub(crate) fn kept_replicas(&self) -> impl Iterator<Item = (GroupId, DeviceId, u64)> {
         self.late_writes
@@ -221,9 +231,16 @@ impl State {
         // A holder could otherwise create a record for every device of the cluster.
         let awaited = end.subject.awaited.iter().copied();
         let mut members = Vec::from_iter(awaited.filter(|device| group.listed_devices().any(|it| it == device)));
-        // A tenant's own export could otherwise make running devices save blocks at will.
+        // A tenant's own export could otherwise make running devices save blocks at will. Its waits time out only for
+        // devices that are down, so it gets one search for each absence.
         let is_trusted = !self.runs_own_exports(&self.volumes[&end.group.volume].tenant);
-        for device in group.joining.clone().into_iter().filter(|_| is_trusted) {
+        let is_new_absence = members.iter().any(|it| !self.may_have_late_writes(end.group, it));
+        for device in group
+            .joining
+            .clone()
+            .into_iter()
+            .filter(|_| is_trusted || is_new_absence)
+        {
             self.end_join(end.group, device);
             members.push(device);
         }

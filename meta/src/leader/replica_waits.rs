@@ -1,9 +1,11 @@
 //! The operator's side of groups that wait for a device (rule FD8 in `proto/RULES.md`): the description of each wait,
 //! and the command that accepts a loss. `heal/replica_waits.rs` tracks the waits.
 
+use std::collections::BTreeSet;
+
 use cairn_api::admin::{AdoptVolumeRequest, ReplicaWait, ReplicaWaitCause, ReplicaWaitId, VolumeRange};
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
-use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
+use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX};
 use cairn_proto::replication::WaitCause;
 
 use crate::convert::{generation, group_index, invalid};
@@ -33,6 +35,19 @@ pub(super) fn awaited_by_guest(cluster: &ClusterView<'_>, id: VolumeId) -> Optio
         true => format!("an operator, because {awaited} has lost acknowledged writes"),
         false => format!("{awaited}, which may have the only good copy of the data"),
     })
+}
+
+/// Returns what a reader of volume `id` waits for if it has found only damaged copies of a block, in the volume or in
+/// one of its origins (rule FD13). Such a reader reports no device, so the leader infers them from the damage.
+pub(super) fn awaited_by_reader(cluster: &ClusterView<'_>, id: VolumeId) -> Option<String> {
+    let (state, observations) = (cluster.state, cluster.leader.observations());
+    let origin_of = |id: &VolumeId| Some(state.volumes().get(id)?.history.origin?.volume);
+    let damaged = std::iter::successors(Some(id), origin_of).filter(|id| observations.has_damage(*id));
+    let groups = damaged.flat_map(|id| state.groups_of(id));
+    let listed = groups.flat_map(|(_, group)| group.listed_devices().copied());
+    let down = BTreeSet::from_iter(listed.filter(|device| !observations.is_served(device, cluster.now)));
+    let names = Vec::from_iter(down.iter().take(MEMBERS_MAX).map(|it| state.describe_device(it)));
+    (!names.is_empty()).then(|| format!("{}, which may have the only good copy of the data", names.join(" or ")))
 }
 
 fn device_list(state: &State, devices: &[DeviceId]) -> String {

@@ -187,6 +187,9 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
         .map(|percent| percent.min(100));
     let progress = progress_percent.map_or(String::new(), |percent| format!(" ({percent} % done)"));
     let seconds = report.waited_ms / 1000;
+    let for_reader = matches!(reason, WaitReason::Origin | WaitReason::Devices)
+        .then(|| replica_waits::awaited_by_reader(cluster, id))
+        .flatten();
     let what = match reason {
         WaitReason::Attachment => "the volume to be attached",
         WaitReason::Replicas => awaited.as_deref().unwrap_or("enough replicas to become reachable"),
@@ -195,8 +198,12 @@ fn describe(cluster: &ClusterView<'_>, reporter: Reporter, report: &WaitReport) 
         WaitReason::Space => "free space on a full device",
         WaitReason::Metadata => "the metadata servers to commit a change of the volume's replicas or size",
         WaitReason::Key => "the volume's encryption key",
-        WaitReason::Origin => "the snapshot that the volume reads from",
-        WaitReason::Devices | WaitReason::Unspecified => "the volume's devices to respond",
+        WaitReason::Origin => for_reader
+            .as_deref()
+            .unwrap_or("the snapshot that the volume reads from"),
+        WaitReason::Devices | WaitReason::Unspecified => {
+            for_reader.as_deref().unwrap_or("the volume's devices to respond")
+        }
     };
     Some(GuestWait {
         volume_id: id.0,

@@ -281,6 +281,22 @@ fn a_waiting_volume_is_not_healthy_and_its_guest_is_told_the_device() {
 }
 
 #[test]
+fn blocked_reader_of_a_damaged_origin_is_told_the_device_that_is_down() {
+    let mut rig = with_volume();
+    let reader = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    let layer = rig.fixture.take(V, "s");
+    rig.apply(clone(V, layer, "w"));
+    stop_nodes(&mut rig, &[1]);
+    for is_damaged in [false, true] {
+        rig.disk(2).damaged_volumes = Vec::from_iter(is_damaged.then_some(V.0));
+        rig.pass(2);
+        report_wait_for(&mut rig, &reader, W, WaitReason::Origin);
+        let message = problems(&mut rig, ProblemCode::GuestWaits).remove(0).message;
+        assert_eq!(message.contains(DEVICE_1), is_damaged, "{message}");
+    }
+}
+
+#[test]
 fn accepting_a_loss_ends_only_the_wait_that_was_shown() {
     let (mut rig, holder) = with_holder();
     let first = wait(WaitCause::LostCommits);

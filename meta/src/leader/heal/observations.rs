@@ -509,6 +509,11 @@ impl Observations {
         self.damage.contains_key(&volume)
     }
 
+    /// Whether any node reports damaged blocks in `volume`.
+    pub(crate) fn has_damage(&self, volume: VolumeId) -> bool {
+        self.damage.get(&volume).is_some_and(|nodes| !nodes.is_empty())
+    }
+
     /// Iterates over the nodes that report damaged blocks, each with the affected volumes.
     pub fn damaged(&self) -> impl Iterator<Item = (NodeId, &BTreeSet<VolumeId>)> {
         self.damaged.iter().map(|(node, volumes)| (*node, volumes))

@@ -849,6 +849,8 @@ pub const RELEASE_INTERVAL_MS: u64 = 30_000;
 /// Maximum number of old replicas on replaced devices that the leader tracks because they may have good copies of
 /// blocks that their group has lost.
 pub const LATE_COPIES_MAX: usize = 4096;
+/// Time for which the verification of a group's only replica permits its former members to drop theirs.
+pub const VERIFIED_KEPT_MS: u64 = 600_000;
 
 /// Amount by which a recovery of lost metadata raises group epochs and volume revisions, so that it does not reuse
 /// numbers that were issued but that it has not seen.

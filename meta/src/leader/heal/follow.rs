@@ -60,6 +60,7 @@ impl Observations {
                 |device: &&DeviceId| new.is_none_or(|new| new.listed_devices().all(|named| named != *device));
             for device in old.into_iter().flat_map(|old| old.listed_devices()).filter(has_left) {
                 *self.removal_counts.entry(*device).or_default() += 1;
+                self.note_replaced(state, *id, *device);
             }
         }
         self.follow_devices(&old, state);

@@ -4,6 +4,8 @@
 //! copies. It then replaces a member once, and the holder compares it with the others. Until then it is never dropped,
 //! not even from a draining device. *Why:* 1. A replica moves from c to d, and d loses a block. 2. c has the only good
 //! copy. 3. c is being drained, so it would not be readmitted, and would drop its replica.
+//!
+//! Only a read finds such a loss. So if d is the group's only member, it reads its whole replica before c drops its own.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +35,19 @@ impl Observations {
         if self.late.len() < LATE_COPIES_MAX {
             self.late.entry((id, *device)).or_insert(true);
         }
-        has_config && self.late.get(&(id, *device)) == Some(&false)
+        // A verification never ends if a block is lost for good, and the comparison has then covered that damage.
+        let is_verified = self.verifications.unverified_only_replica(state, id).is_none()
+            || self.is_damage_reported(state, id, device);
+        has_config && is_verified && self.late.get(&(id, *device)) == Some(&false)
+    }
+
+    /// Keeps the replica that `device` has just handed over to the only member of group `id`. A drain would otherwise
+    /// count the device as empty until it has listed its replicas again.
+    pub(super) fn note_replaced(&mut self, state: &State, id: GroupId, device: DeviceId) {
+        let is_unverified = self.verifications.unverified_only_replica(state, id).is_some();
+        if is_unverified && state.volumes()[&id.volume].replicas == 1 && self.late.len() < LATE_COPIES_MAX {
+            self.late.entry((id, device)).or_insert(true);
+        }
     }
 
     /// Whether a write quorum of members is known to have the current configuration of group `id`. Until then a former
@@ -60,12 +74,15 @@ impl Observations {
     }
 
     /// Whether blocks of group `id` may be damaged on all its members. Ruling that out takes a recent heartbeat for
-    /// each member, because a single member may have the only durable record of the loss.
+    /// each member, because a single member may have the only durable record of the loss. An only
+    /// member must also have read all its blocks.
     fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
         let is_unreported =
             |member: &DeviceId| self.served_for(member, now).is_none() || self.awaiting_heartbeat.contains(member);
-        self.is_damage_reported(state, id, device) || members.any(is_unreported)
+        self.is_damage_reported(state, id, device)
+            || members.any(is_unreported)
+            || self.verifications.unverified_only_replica(state, id).is_some()
     }
 
     /// Whether a node has reported the group's volume as damaged, or has sent a list of damaged volumes that may be

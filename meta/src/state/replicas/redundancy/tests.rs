@@ -386,6 +386,32 @@ fn the_leader_announces_a_lowering_when_each_device_reports_its_replica_intact()
 }
 
 #[test]
+fn moved_only_replica_is_verified_before_the_former_one_is_dropped() {
+    let mut rig = Rig::new(3);
+    rig.apply(create_with(1));
+    rig.apply(attach("v", 1, false));
+    rig.pass(2);
+    let (id, before) = (*rig.state().groups().keys().next().unwrap(), group(&rig.fixture));
+    let from = before.in_sync[0];
+    let number = (1..=3).find(|it| device(*it) != from).unwrap();
+    configure(&mut rig.fixture, &[from], &[device(number)]);
+    rig.pass(1);
+    configure(&mut rig.fixture, &[device(number)], &[]);
+    rig.pass(2);
+    let is_kept = |rig: &Rig| rig.leader.observations().kept_for_lost_blocks(rig.state()).eq([&from]);
+    assert!(rig.state().may_drop_replica(id, &from, before.epoch) && is_kept(&rig));
+    for intact in [false, true] {
+        let progress = VerificationProgress {
+            intact,
+            ..Default::default()
+        };
+        report_verification(&mut rig, number, progress);
+        rig.pass(3);
+        assert_eq!(is_kept(&rig), !intact);
+    }
+}
+
+#[test]
 fn a_lock_cancels_a_lowering_at_each_step() {
     let steps: [fn(&mut Fixture); 4] = [
         |it| drop(it.apply(set(1)).unwrap()),

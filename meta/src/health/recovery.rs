@@ -50,7 +50,7 @@ pub(super) fn check(cluster: &ClusterView<'_>, report: &mut impl FnMut(Problem))
         (
             ProblemCode::NewerReplica,
             state.recovery().newer.len(),
-            "with a replica that came online after the metadata recovery and may have newer data than is being served",
+            "with a replica that may have newer data than is being served since the metadata recovery",
         ),
     ] {
         if count > 0 {

@@ -95,6 +95,9 @@ record! {
         /// sequence number, as when a clone's source data is copied into it. A replica that was offline then cannot
         /// catch up by fetching only newer writes. See [`VolumeViews::rewritten`].
         pub rewritten: Generation,
+        /// Whether a device outside the volume's groups may have the only copy of writes that they have lost or
+        /// discarded (rules FD9 and FD11). It carries that knowledge through a recovery of the metadata.
+        pub has_late_writes: bool,
         /// Tracks whether the volume may have been written between snapshots.
         pub changes: Changes,
         /// The import in progress, if any.

@@ -22,7 +22,7 @@ const CLUSTER_LOSSES: &[&str] = &[
     "cluster settings, profiles and quotas",
     "notification receivers",
     "labels, weights, media, IOPS and drains of nodes and devices",
-    "warnings that a device has lost writes, and checks of absent devices for discarded writes",
+    "warnings that a device has lost writes, or that its node has saved discarded writes",
     "names and expiry times of snapshots",
     "warnings that the cluster key was exposed: rotate it if that was due",
     "former keys of volumes, with which a rekey is undone",
@@ -206,6 +206,7 @@ impl Recovery {
             discovered: _,
             served_from: _,
             newer: _,
+            with_late_writes: _,
             device_level: _,
             // Lost on purpose: each device must report again (M8).
             reported,

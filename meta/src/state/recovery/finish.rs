@@ -431,7 +431,11 @@ impl State {
         if volume.guests.is_taken() || volume.trash.is_some() || volume.history.import.is_some() {
             self.targets.forget_volume(id);
         }
+        let has_late_writes = volume.history.has_late_writes;
         self.volumes.insert(id, volume);
+        if has_late_writes {
+            self.recovery.with_late_writes.insert(id);
+        }
         self.restore_locks(time_ms, id, &locks);
         for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
             for device in group.listed_devices() {
@@ -441,18 +445,17 @@ impl State {
                     gone
                 });
             }
+            let group_id = GroupId { volume: id, index };
             if let Some(known) = found.groups.get(&index) {
                 group.epoch = group.epoch.max(Epoch(known.epoch.0 + u64::from(RECOVERY_STEP)));
-                // These replicas were reported too late for an earlier recovery.
-                let newer = known
-                    .copies
-                    .iter()
-                    .filter(|(_, shown)| shown.may_be_newer_than(&known.config.origin));
-                for (device, _) in newer.filter(|(device, _)| !group.has(device)) {
-                    self.keep_newer(time_ms, id, *device);
+                for (device, shown) in known.copies.iter().filter(|(device, _)| !group.has(device)) {
+                    let has_missed_earlier_recovery = shown.may_be_newer_than(&known.config.origin);
+                    if has_missed_earlier_recovery || self.may_have_forgotten_late_writes(group_id, device) {
+                        self.keep_newer(time_ms, id, *device);
+                    }
                 }
             }
-            self.put_group(GroupId { volume: id, index }, group);
+            self.put_group(group_id, group);
         }
         self.cancel_unconfirmed_lowering(time_ms, id);
         self.verify_after_lost_raise(id);

@@ -72,6 +72,7 @@ impl History {
             largest_bytes: self.largest_bytes,
             import: self.import,
             undone_import: self.undone_import,
+            has_late_writes: self.has_late_writes,
             // Recovered: the caller fills the rest of the descriptor with these.
             described_locks: Vec::new(),
             // Recovered from the devices' own tables (M10).

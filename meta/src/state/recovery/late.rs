@@ -14,9 +14,13 @@ impl State {
         self.raise_counters_above(report);
         let volume = report.volume;
         let is_newer = |(index, config): &(GroupIndex, GroupConfig)| {
-            let group = self.groups.get(&GroupId { volume, index: *index });
-            match group {
-                Some(group) => !group.has(&device) && ReportedConfig::of(config).may_be_newer_than(&group.origin),
+            let id = GroupId { volume, index: *index };
+            match self.groups.get(&id) {
+                Some(group) => {
+                    !group.has(&device)
+                        && (ReportedConfig::of(config).may_be_newer_than(&group.origin)
+                            || self.may_have_forgotten_late_writes(id, &device))
+                }
                 // The recovery has missed a resize that added this group. Such a group can have data only if a loss was
                 // accepted (rule G3).
                 None => self.groups_of(volume).any(|(_, group)| group.origin.loss_accepted),
@@ -25,6 +29,12 @@ impl State {
         if report.groups.iter().any(is_newer) {
             self.keep_newer(time_ms, volume, device);
         }
+    }
+
+    /// Whether the replica of group `id` on `device`, which is no member, may have been kept for its lost or discarded
+    /// writes by a record that was lost with the metadata (rules FD9 and FD11).
+    pub(super) fn may_have_forgotten_late_writes(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.recovery.with_late_writes.contains(&id.volume) && !self.may_have_late_writes(id, device)
     }
 
     pub(super) fn keep_newer(&mut self, time_ms: u64, id: VolumeId, device: DeviceId) {

@@ -102,6 +102,9 @@ tables! {
         /// For each volume that a metadata recovery has put back into service, the devices whose replicas may contain
         /// newer writes than the data now being served (rule M5).
         pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
+        /// The volumes that a recovery has found waiting for a device with lost or discarded writes. It does not know
+        /// which device, so each former member that reports a replica counts as newer (rule M5).
+        pub with_late_writes: BTreeSet<VolumeId>,
         /// Names of the principals (hosts, people and tools) that a recovery has registered again from their
         /// certificates (M9).
         pub returned: BTreeSet<String>,

@@ -17,6 +17,8 @@ use crate::state::command::{
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
 use crate::state::protection::tests::lock;
+use crate::state::replicas::late_writes::{CheckResult, NoteWriteChecks};
+use crate::state::replicas::waits::{EndWaits, WaitEnd, WaitEnding, WaitKind, WaitSubject};
 use crate::state::samples::{Sample, SchemaFacts};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::state::volumes::trash::tests::{retain, trash};
@@ -874,4 +876,48 @@ fn a_volume_with_snapshots_waits_for_a_member_that_no_holder_could_eject() {
         new.hear(&[2], &[&replica]);
         assert_eq!(new.sight(), Coverage::Complete);
     }
+}
+
+#[test]
+fn replica_that_awaited_a_search_for_discarded_writes_is_kept_through_a_recovery() {
+    let mut old = cluster();
+    let early = old.replica(V);
+    let end = WaitEnd {
+        group: GROUP,
+        generation: early.sealed,
+        number: 1,
+        subject: WaitSubject {
+            kind: WaitKind::UndecidedWrites,
+            awaited: vec![device(3)],
+            lost_commits: Vec::new(),
+        },
+        writes: Vec::new(),
+        blocks: 1,
+        ending: WaitEnding::TimedOut,
+    };
+    let (waits, newer_replicas) = (vec![end], Vec::new());
+    old.apply(EndWaits { waits, newer_replicas }).unwrap();
+    old.configure(1, 1, &[1, 2], &[]).unwrap();
+    let is_kept = |old: &Fixture, is_late: bool| {
+        let mut new = recovered(&State::default(), 10);
+        new.hear(&[1, 2], &[&old.replica(V)]);
+        if is_late {
+            new.apply(finish(&[3], &[])).unwrap();
+        }
+        new.hear(&[3], &[&early]);
+        if !is_late {
+            new.apply(finish(&[], &[])).unwrap();
+        }
+        new.0.may_be_newer(GROUP, &device(3))
+    };
+    assert!(is_kept(&old, false) && is_kept(&old, true));
+
+    let key = (device(3), GROUP);
+    let nothing = CheckResult {
+        id: old.0.write_checks()[&key].id,
+        ..Default::default()
+    };
+    let results = vec![(key, nothing)];
+    old.apply(NoteWriteChecks { results }).unwrap();
+    assert!(!is_kept(&old, false) && !is_kept(&old, true));
 }

@@ -42,7 +42,8 @@ impl LateWriteState {
     /// Decides for each table what a metadata recovery keeps of it (rule M11).
     pub(in crate::state) fn reset_for_recovery(&mut self) {
         let LateWriteState {
-            // From the backup, or lost: see `CLUSTER_LOSSES`. Files that were saved stay on their hosts.
+            // From the backup. Otherwise the replicas are kept by `History::has_late_writes`, and the files that were
+            // saved stay on their hosts.
             last_id: _,
             checks: _,
             salvaged: _,
@@ -194,6 +195,23 @@ impl State {
             .map(|((group, device), id)| (*group, *device, *id))
     }
 
+    /// Updates [`History::has_late_writes`](crate::state::history::History::has_late_writes) after a change of the
+    /// records of `volume`.
+    pub(in crate::state) fn describe_late_writes(&mut self, volume: VolumeId) {
+        let has_late_writes = self.kept_replicas_of(volume).next().is_some()
+            || self.recovery.with_late_writes.contains(&volume)
+            || self.late_writes.checks.keys().any(|(_, id)| id.volume == volume);
+        if self
+            .volumes
+            .get(&volume)
+            .is_some_and(|it| it.history.has_late_writes != has_late_writes)
+        {
+            let record = self.volumes.get_mut(&volume).expect("it was just found");
+            record.history.has_late_writes = has_late_writes;
+            record.revise();
+        }
+    }
+
     /// Whether [`State::keep_replica`] would change anything. The limit bounds the space that a holder can occupy with
     /// forged reports.
     pub(crate) fn can_keep_replica(&self, id: GroupId, device: &DeviceId) -> bool {
@@ -213,12 +231,16 @@ impl State {
             self.late_writes.last_id += 1;
             self.late_writes.kept.insert((id, device), self.late_writes.last_id);
             self.end_join(id, device);
+            self.describe_late_writes(id.volume);
         }
     }
 
     /// Stops keeping the replica of group `id` on `device`: its loss was accepted, or it is equal to the others.
     pub(super) fn release_kept_replica(&mut self, id: GroupId, device: DeviceId) {
-        self.releases += u64::from(self.late_writes.kept.remove(&(id, device)).is_some());
+        if self.late_writes.kept.remove(&(id, device)).is_some() {
+            self.releases += 1;
+            self.describe_late_writes(id.volume);
+        }
     }
 
     /// Adds the writes that `end` discards to the checks of its awaited devices, and of the joining ones. These get
@@ -264,6 +286,7 @@ impl State {
             coverage::hit(Mark::DiscardedWritesRecorded);
             late.checks.insert((*device, end.group), check);
         }
+        self.describe_late_writes(end.group.volume);
     }
 
     pub(in crate::state) fn note_write_checks(
@@ -282,6 +305,7 @@ impl State {
             let is_superset = check.unlisted_from.is_some();
             self.late_writes.checks.remove(key);
             self.releases += 1;
+            self.describe_late_writes(id.volume);
             if result.directory.is_empty() {
                 continue;
             }
@@ -319,6 +343,7 @@ impl State {
         if self.late_writes.forget(volume, |id| ids.contains(&id)) {
             self.releases += 1;
             self.volumes.get_mut(&volume).expect("the caller has found it").revise();
+            self.describe_late_writes(volume);
             self.log_volume_event(volume, time_ms, EventDetails::LateWritesDismissed);
         }
     }

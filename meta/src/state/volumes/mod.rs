@@ -292,6 +292,7 @@ impl State {
             self.names.remove(&volume.name);
         }
         self.recovery.newer.remove(&id);
+        self.recovery.with_late_writes.remove(&id);
         self.deletions += 1;
         let holder = volume.holder.as_ref().filter(|holder| !holder.repair_worker);
         let cause = holder.map(|holder| EventCause::ForcedDelete { client: holder.into() });

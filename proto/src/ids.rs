@@ -99,6 +99,22 @@ number! {
     /// detect stale requests. A metadata recovery also increases it.
     GuestTurn(u64)
 }
+
+impl GuestTurn {
+    /// The number of low bits that count the turns since a recovery. An incarnation has 53 bits, so it fits above them.
+    const RECOVERY_SHIFT: u32 = 11;
+
+    /// Returns the turn with which a volume comes out of the metadata recovery that began `incarnation`.
+    pub fn after_recovery(incarnation: ClusterIncarnation) -> GuestTurn {
+        GuestTurn(incarnation.0 << GuestTurn::RECOVERY_SHIFT)
+    }
+
+    /// Returns false if this turn can't be a result of [`after_recovery`](Self::after_recovery).
+    pub fn may_follow_recovery(self) -> bool {
+        self.0.trailing_zeros() >= GuestTurn::RECOVERY_SHIFT
+    }
+}
+
 number! {
     /// Sequence number of a request to let a VM use a volume. Counts the requests that one exporting process sends to
     /// the metadata service for one volume.

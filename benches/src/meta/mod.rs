@@ -207,6 +207,7 @@ fn attachment(number: u32) -> Attach {
         displace: None,
         after: None,
         turn: None,
+        device: None,
     }
 }
 

@@ -287,7 +287,7 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
             devices: devices.collect(),
         },
         MetaCall::Detach { .. } => MetaReply::Detached,
-        MetaCall::AttachFor(_)
+        MetaCall::AttachFor(..)
         | MetaCall::Refresh
         | MetaCall::ReportHolder(_)
         | MetaCall::Amend { .. }

@@ -442,13 +442,13 @@ impl World {
         }
         let named = self.names.guests[session];
         let seen = self.devices.seen.get(&named.volume);
-        let is_outlived = || {
+        let is_void = || {
             self.recoveries
                 .seen
-                .is_outlived(named.volume, self.sessions[session].generation)
+                .is_void(named.volume, self.sessions[session].generation)
         };
         if seen.and_then(|seen| owner_in(&seen.record)) != Some(named.first_session)
-            || self.excused.by(FENCED_AFTER_RECOVERY, is_outlived())
+            || self.excused.by(FENCED_AFTER_RECOVERY, is_void())
         {
             return Ok(());
         }

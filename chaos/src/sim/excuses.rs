@@ -101,7 +101,7 @@ excuses! {
     };
     FENCED_AFTER_RECOVERY = Excuse {
         name: "fenced-after-recovery",
-        what: "an error for a block device that keeps its disk, if the recovered servers have granted it to another holder",
+        what: "an error for a block device whose grant came from servers that a recovery had already replaced",
         when: "until the device has a grant of the recovered servers (rule 66)",
         reason: Reason::Guide {
             page: "operate/lost-metadata.md",

@@ -11,8 +11,8 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::guests::Guest;
 use cairn_proto::identity::Serial;
 use cairn_proto::ids::{
-    ClientId, ClusterId, CommitSeq, DeviceId, Generation, GroupIndex, GuestTurn, Layer, Revision, TableRevision,
-    Version, VolumeId,
+    ClientId, ClusterId, CommitSeq, DeviceId, Generation, GroupIndex, GuestName, GuestTurn, Layer, Revision,
+    TableRevision, Version, VolumeId,
 };
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
@@ -324,8 +324,9 @@ pub enum MetaCall {
     Attach,
     /// Requests exclusive write access like `Attach`, but only if the volume's counter of ownership changes still has
     /// this value, so that a delayed request can't displace a VM that has acquired the volume since. Otherwise fails
-    /// with [`MetaError::Superseded`].
-    AttachFor(GuestTurn),
+    /// with [`MetaError::Superseded`]. If a block device owns the disk, its name follows. A metadata recovery that has
+    /// found this owner then does not count as a change (rule D7).
+    AttachFor(GuestTurn, Option<GuestName>),
     /// Requests exclusive write access like [`Attach`](Self::Attach), but only to repair replicas. Not granted while a
     /// client has the volume attached for a VM or tool.
     AttachForRepair,
@@ -424,7 +425,15 @@ impl MetaCall {
     /// succeed; `None` for other requests.
     pub fn turn(&self) -> Option<GuestTurn> {
         match self {
-            MetaCall::AttachFor(turn) => Some(*turn),
+            MetaCall::AttachFor(turn, _) => Some(*turn),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the block device for which an `AttachFor` request is made, if any.
+    pub fn device(&self) -> Option<GuestName> {
+        match self {
+            MetaCall::AttachFor(_, device) => *device,
             _ => None,
         }
     }
@@ -438,7 +447,7 @@ impl MetaCall {
     /// the VM for access that is never used.
     pub fn may_fence(&self) -> bool {
         use MetaCall::{Attach, AttachFor, AttachFree, Renew};
-        matches!(self, Attach | AttachFor(_) | AttachFree | Renew)
+        matches!(self, Attach | AttachFor(..) | AttachFree | Renew)
     }
 
     /// Returns whether `client` may proceed with this request for write access, given that the client `holder`

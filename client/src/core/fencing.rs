@@ -385,7 +385,9 @@ impl ClientCore {
             }
             _ => {
                 self.leave_attachment(handle);
-                self.request_attach_with(handle, MetaCall::AttachFor(turn), VecDeque::new(), None);
+                let entry = self.gates.by_id.get(&self.volumes[&handle].description.id);
+                let device = entry.and_then(|entry| entry.gate.owning_device());
+                self.request_attach_with(handle, MetaCall::AttachFor(turn, device), VecDeque::new(), None);
             }
         }
     }

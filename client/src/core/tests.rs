@@ -290,7 +290,7 @@ impl Bench {
         });
         let reply = match &request.call {
             MetaCall::Attach
-            | MetaCall::AttachFor(_)
+            | MetaCall::AttachFor(..)
             | MetaCall::AttachFree
             | MetaCall::Renew
             | MetaCall::AttachForRepair => {

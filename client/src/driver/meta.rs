@@ -667,7 +667,7 @@ async fn execute_call(
     let volume = Some(admin::VolumeSelector { by });
     match &request.call {
         MetaCall::Attach
-        | MetaCall::AttachFor(_)
+        | MetaCall::AttachFor(..)
         | MetaCall::AttachFree
         | MetaCall::Renew
         | MetaCall::AttachForRepair => attach(client, identity, volume, &request.call, has_draft, wanted).await,
@@ -784,6 +784,7 @@ async fn attach(
             repair_worker,
             after: Some(seen.generation),
             guest_turn: call.turn().map(|turn| turn.0),
+            device_guest_id: call.device().map(|name| name.0.to_vec()),
             process: super::own_process(),
             command: identity.is_command,
         };

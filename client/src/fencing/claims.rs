@@ -257,14 +257,12 @@ impl<T> Gate<T> {
         let name = pending.claim.guest.name;
         (self.is_shared, self.ruled_turn) = (ruling.is_shared, ruling.turn);
         let is_fenced = self.link == AttachState::Attached && ruling.held.is_none();
-        if is_fenced && self.device_turn() == Some(ruling.turn) {
+        let may_be_valid = |turn: &GuestTurn| *turn == ruling.turn || ruling.turn.may_follow_recovery();
+        if let Some(turn) = self.device_turn().filter(|turn| is_fenced && may_be_valid(turn)) {
             // Re-attach instead of fencing: another session's claim must not fail the requests of a block device that
             // still owns the disk.
             self.link = AttachState::Attaching;
-            self.effects.push_back(Effect::Attach {
-                turn: ruling.turn,
-                held: None,
-            });
+            self.effects.push_back(Effect::Attach { turn, held: None });
         } else if is_fenced {
             self.effects.push_back(Effect::Fence);
             self.lose_link();

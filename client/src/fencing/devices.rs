@@ -2,7 +2,7 @@
 //! request, and are notified of their state.
 
 use cairn_proto::guests::ClaimKind;
-use cairn_proto::ids::GuestTurn;
+use cairn_proto::ids::{GuestName, GuestTurn};
 
 use super::api::{ClaimMode, DeviceState, Effect, GuestAction, PlugPolicy, RequiredAccess};
 use super::{AttachState, Decision, Gate, Session, Stage};
@@ -94,8 +94,13 @@ impl<T> Gate<T> {
     /// it became the owner. While the counter is unchanged, no other VM or host has had the disk, so lost write access
     /// may be reacquired without failing the operations in flight.
     pub fn device_turn(&self) -> Option<GuestTurn> {
+        self.owning_device().map(|_| self.granted_turn)
+    }
+
+    /// Returns the name of the host block device that owns the disk, if one does.
+    pub fn owning_device(&self) -> Option<GuestName> {
         let is_owner = |it: &Session<T>| it.device.is_some() && self.owner == Some(it.arrival.guest.name);
-        self.sessions.values().any(is_owner).then_some(self.granted_turn)
+        self.owner.filter(|_| self.sessions.values().any(is_owner))
     }
 
     /// Notifies the driver of each block device whose state has changed.

@@ -182,6 +182,7 @@ fn attach(name: &str, client: u8, force: bool) -> AttachRequest {
         repair_worker: false,
         after: None,
         guest_turn: None,
+        device_guest_id: None,
         command: false,
         process: Default::default(),
     }

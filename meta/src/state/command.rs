@@ -249,6 +249,9 @@ record! {
         /// owner. The command is refused if the volume's number has changed since, because another VM may own the
         /// volume by now.
         pub turn: Option<GuestTurn>,
+        /// The name of that VM's block device, if it uses one. Such a guest keeps its right to attach through a metadata
+        /// recovery, although that changes the sequence number (rule D7).
+        pub device: Option<GuestName>,
         /// Description of the client's process.
         pub process: super::model::Process,
     }

@@ -166,6 +166,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 displace: (client == 2 && force).then(|| Generation::new(1).unwrap()),
                 after: (client == 1 && force).then(|| Generation::new(1).unwrap()),
                 turn: None,
+                device: None,
                 process: Default::default(),
             }
             .into()

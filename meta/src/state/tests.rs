@@ -41,6 +41,7 @@ pub(crate) fn attach(name: &str, client: u8, force: bool) -> Attach {
         displace: None,
         after: None,
         turn: None,
+        device: None,
         process: Default::default(),
     }
 }
@@ -689,6 +690,7 @@ fn command_encoding_is_stable() {
         displace: Generation::new(5),
         after: Generation::new(4),
         turn: None,
+        device: None,
         process: super::model::Process {
             name: "p".into(),
             is_command: true,
@@ -706,7 +708,7 @@ fn command_encoding_is_stable() {
         2, 3, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0,
     ];
     expected.extend([0xcc; 16]);
-    expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0, 0]);
+    expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0, 0, 0]);
     expected.extend([1, 0, 0, 0, b'p', 1, 0, 0, 0, 0]);
     assert_eq!(bytes, expected);
 }

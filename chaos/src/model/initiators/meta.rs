@@ -216,6 +216,7 @@ impl Meta {
         let repair_worker = client == REPAIR_WORKER;
         let generation = self.volume().generation;
         let mut attach = Attach {
+            device: None,
             volume: VolumeRef::Id(self.id),
             client,
             address: "client".to_string(),

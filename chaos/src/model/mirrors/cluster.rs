@@ -175,6 +175,7 @@ impl Cluster {
             displace: self.state.generation_of(id).filter(|_| client == REPAIR_WORKER),
             after: None,
             turn: None,
+            device: None,
             process: Default::default(),
         };
         attach.process.level = FEATURE_LEVEL;

@@ -393,7 +393,7 @@ impl ClientActor {
         let volume = VolumeRef::Id(request.id);
         let question = match &request.call {
             MetaCall::Attach
-            | MetaCall::AttachFor(_)
+            | MetaCall::AttachFor(..)
             | MetaCall::AttachFree
             | MetaCall::Renew
             | MetaCall::AttachForRepair => {
@@ -481,6 +481,7 @@ impl ClientActor {
                     displace: None,
                     after: Some(placed.volume.generation),
                     turn: request.call.turn(),
+                    device: request.call.device(),
                     process: Default::default(),
                 };
                 let call = self.call(ctx, Request::Command(Command::Guest(GuestCommand::Attach(attach))));

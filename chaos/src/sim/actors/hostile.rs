@@ -129,6 +129,7 @@ impl Hostile {
             displace: None,
             after: None,
             turn: None,
+            device: None,
             process: Default::default(),
         })))
     }

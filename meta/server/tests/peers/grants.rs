@@ -135,7 +135,7 @@ async fn queued_call_takes_no_grant_once_superseded_or_volume_is_closed() {
     let described = host.open(ID).await;
     let questions = [
         MetaCall::AttachFree,
-        MetaCall::AttachFor(described.turn),
+        MetaCall::AttachFor(described.turn, None),
         MetaCall::Refresh,
     ];
     let [probe, guest, _] = questions.map(|question| host.queue(ID, question));

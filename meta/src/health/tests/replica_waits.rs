@@ -288,7 +288,7 @@ fn blocked_reader_of_a_damaged_origin_is_told_the_device_that_is_down() {
     rig.apply(clone(V, layer, "w"));
     stop_nodes(&mut rig, &[1]);
     for is_damaged in [false, true] {
-        rig.disk(2).damaged_volumes = Vec::from_iter(is_damaged.then_some(V.0));
+        rig.node(2).heartbeat.damaged = Vec::from_iter(is_damaged.then_some(V.0));
         rig.pass(2);
         report_wait_for(&mut rig, &reader, W, WaitReason::Origin);
         let message = problems(&mut rig, ProblemCode::GuestWaits).remove(0).message;

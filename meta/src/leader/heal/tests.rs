@@ -131,6 +131,7 @@ impl Story {
                 displace: self.view.displaceable(volume, &self.fixture.0, self.now),
                 after: None,
                 turn: None,
+                device: None,
                 process: Default::default(),
             })
             .unwrap();
@@ -187,6 +188,7 @@ impl Story {
                 displace: None,
                 after: None,
                 turn: None,
+                device: None,
                 process: Default::default(),
             };
             self.fixture.apply(attach).unwrap();

@@ -11,7 +11,8 @@ use cairn_proto::codec::DecodeError;
 use cairn_proto::coverage::{self, Mark};
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Guest, Ruling, Verdict};
 use cairn_proto::ids::{
-    ClaimNumber, ClientId, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition, VolumeId,
+    ClaimNumber, ClientId, ClusterIncarnation, ExportId, Family, Generation, GuestName, GuestTurn, RingPosition,
+    VolumeId,
 };
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
@@ -20,7 +21,7 @@ pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
 use super::Refusal;
 use super::codec::{self, Decoder, Encoder, fields, record};
-use super::command::VolumeRef;
+use super::command::{Attach, VolumeRef};
 use super::events::{Event, EventCause, EventDetails};
 use super::model::{State, Volume};
 
@@ -427,10 +428,16 @@ impl Volume {
         self.in_use(owner, &advice).message
     }
 
-    /// Fails with `lost-disk` if another VM has been granted the volume since the caller's VM was. `turn` is the
-    /// ownership sequence number that the caller's VM got; `None` skips the check.
-    pub(super) fn check_turn(&self, turn: Option<GuestTurn>) -> Result<(), Refusal> {
-        if turn.is_none_or(|turn| turn == self.guests.turn) {
+    /// Fails with `lost-disk` if another VM has been granted the volume since the caller's VM was. A command without a
+    /// turn passes. `incarnation` is that of the cluster.
+    pub(super) fn check_turn(&self, command: &Attach, incarnation: ClusterIncarnation) -> Result<(), Refusal> {
+        // The name of a block device never returns once it has lost the disk, so no other guest can have written.
+        let has_outlasted_recovery = self.guests.turn == GuestTurn::after_recovery(incarnation)
+            && self
+                .guests
+                .named()
+                .is_some_and(|owner| Some(owner.name) == command.device);
+        if command.turn.is_none_or(|turn| turn == self.guests.turn) || has_outlasted_recovery {
             return Ok(());
         }
         let text = format!(

@@ -405,10 +405,9 @@ impl State {
             holder: found.holder.filter(|_| !holder_revoked),
             holder_revoked,
             replicas_equal: false,
-            // For rule D4, a recovery counts as a grant to a guest and starts a new turn. An incarnation has 53 bits,
-            // so the shift is safe.
+            // For rule D4, a recovery counts as a grant to a guest and starts a new turn.
             guests: Guests {
-                turn: GuestTurn(self.incarnation.0 << 11),
+                turn: GuestTurn::after_recovery(self.incarnation),
                 ..old.guests.for_descriptor().restored()
             },
             ..old

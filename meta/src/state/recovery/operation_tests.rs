@@ -2,7 +2,7 @@
 //! tests with their own rules.
 
 use cairn_api::Code;
-use cairn_proto::ids::{ClientId, Layer, VolumeId};
+use cairn_proto::ids::{ClientId, GuestName, Layer, VolumeId};
 use cairn_proto::planted::{BUILT_IN, Planted};
 use cairn_proto::volume_report::VolumeReport;
 
@@ -12,6 +12,7 @@ use crate::state::State;
 use crate::state::backups::tests::{done, queue, restore};
 use crate::state::backups::{ClaimTarget, FinishJob, QueueJob, QueueRestoreInPlace};
 use crate::state::command::{Attach, EvictVolume, GrowVolume};
+use crate::state::guests::Guests;
 use crate::state::history::tests::{V, W, clone};
 use crate::state::history::{FlattenVolume, Import, ImportStep, UndoImport};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
@@ -310,6 +311,26 @@ fn finishing_needs_each_cluster_loss_acknowledged() {
         let refusal = state.check_losses_acknowledged(&all[1..]).unwrap_err();
         assert_eq!(refusal.code, Code::InvalidArgument);
     }
+}
+
+#[test]
+fn block_device_attaches_in_its_old_turn_until_the_recovered_disk_changes_hands() {
+    let name = GuestName([7; 16]);
+    let (mut old, _) = after(|_| ());
+    old.0.volumes.get_mut(&V).unwrap().guests = Guests::of_names(false, Some(name), &[]);
+    let attach_for = |device| Attach {
+        turn: Some(old.0.volumes[&V].guests.turn),
+        device,
+        ..attach("v", 2, true)
+    };
+    let mut new = recover(&State::default(), &[&told(&old, V)]);
+    for other in [None, Some(GuestName([8; 16]))] {
+        assert_eq!(new.refused(attach_for(other)), Code::LostDisk);
+    }
+    new.apply(attach_for(Some(name))).unwrap();
+    let (volume, turn) = (by_name("v"), new.0.volumes[&V].guests.turn);
+    new.apply(EvictVolume { volume, turn }).unwrap();
+    assert_eq!(new.refused(attach_for(Some(name))), Code::LostDisk);
 }
 
 fn evict_holder(fixture: &mut Fixture) {

@@ -317,7 +317,7 @@ impl State {
                 .1
                 .check_no_import(Some(command.client))?;
         }
-        self.find(&command.volume)?.1.check_turn(command.turn)?;
+        self.find(&command.volume)?.1.check_turn(command, self.incarnation)?;
         self.check_target_attach(by, command)?;
         let (id, volume) = self.find_mut(&command.volume)?;
         if command.after.is_some_and(|after| after != volume.generation) {

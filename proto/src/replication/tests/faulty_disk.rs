@@ -9,7 +9,7 @@ use super::usual;
 use super::world::{Faults, World};
 use crate::block::Content;
 use crate::doubt::{Doubt, DoubtUpdate, Doubts};
-use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer};
+use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer, Seq, Version};
 use crate::message::Message;
 use crate::planted::{BUILT_IN, Planted};
 use crate::replication::{Event, GroupPhase, ReplicationLimits, WaitCause};

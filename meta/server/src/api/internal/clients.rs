@@ -6,7 +6,7 @@ use cairn_api::internal::*;
 use cairn_api::{Code, FreeText, internal};
 use cairn_meta::convert::{
     client_id, device_id, device_ids, found_volume, generation, group_index, invalid, routes_of, to_group, to_volume,
-    volume_key,
+    uuid, volume_key,
 };
 use cairn_meta::convert::{to_on_full, to_room};
 use cairn_meta::leader::ClusterView;
@@ -19,7 +19,9 @@ use cairn_meta::state::{Outcome, Refusal, command, model};
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
-use cairn_proto::ids::{Epoch, Generation, GroupId, GroupIndex, GuestTurn, Revision, TableRevision, VolumeId};
+use cairn_proto::ids::{
+    Epoch, Generation, GroupId, GroupIndex, GuestName, GuestTurn, Revision, TableRevision, VolumeId,
+};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::message::Holder;
@@ -173,6 +175,7 @@ async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result
 }
 
 async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse, Status> {
+    let device = request.device_guest_id.map(|id| uuid(&id, "the guest id"));
     let attach = command::Attach {
         volume: call.target_volume(request.volume)?,
         client: client_id(&request.client_id).map_err(refusal_status)?,
@@ -181,6 +184,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         repair_worker: request.repair_worker,
         displace: None,
         turn: request.guest_turn.map(GuestTurn),
+        device: device.transpose().map_err(refusal_status)?.map(GuestName),
         process: cairn_meta::state::model::Process {
             name: FreeText(&request.process).to_line(),
             is_command: request.command,

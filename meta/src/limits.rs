@@ -392,8 +392,6 @@ pub const LOST_WARNING_TICKS: u64 = 300;
 pub const LOST_PEER_TICKS: u64 = 30;
 /// Maximum number of members in a progress table. One may be joining while another is being removed.
 pub const PROGRESS_MEMBERS_MAX: usize = META_MEMBERS_MAX + 1;
-/// Minimum pause between two background syncs of the high-water mark, which compete with the log for the disk.
-pub const MARK_SYNC_PAUSE_MS: u64 = 100;
 /// Number of ticks after which an unacknowledged Raft snapshot is sent again.
 pub const SNAPSHOT_RETRY_TICKS: u64 = 100;
 /// Timeout for a linearizable read or a proposal, in Raft ticks.

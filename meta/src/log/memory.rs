@@ -26,7 +26,7 @@ pub struct MemoryLogStore {
     durable: LogContents,
     buffered: Vec<BufferedWrite>,
     mark: Mark,
-    /// The mark that a power failure leaves. It catches up with `mark` at the next flush.
+    /// The mark that a power failure leaves.
     durable_mark: Mark,
     flushes: u64,
     fail_flush: bool,
@@ -180,7 +180,7 @@ impl LogStore for MemoryLogStore {
             apply(&mut self.durable, write);
         }
         self.flushes += 1;
-        self.sync_mark()
+        Ok(())
     }
 
     fn mark(&self) -> &Mark {

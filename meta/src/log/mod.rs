@@ -83,7 +83,8 @@ pub trait LogStore {
     /// Returns the high-water mark that was last written, or found at startup. It is empty if none could be read.
     fn mark(&self) -> &Mark;
 
-    /// Replaces the high-water mark, without waiting for the disk. A power failure may bring an earlier mark back.
+    /// Replaces the high-water mark, without waiting for the disk. A power failure may bring an earlier mark back,
+    /// until [`sync_mark`](Self::sync_mark) has returned.
     fn write_mark(&mut self, mark: &Mark) -> Result<(), LogError>;
 
     /// Makes the high-water mark durable before returning.

@@ -551,6 +551,8 @@ impl<L: LogStore> MetaNode<L> {
             // One flush covers all inputs fed since the previous flush.
             self.log.flush()?;
             self.advance_mark()?;
+            // Without a durable mark, later damage to these entries would look like a torn write (rule RL1).
+            self.log.sync_mark()?;
         }
         self.send(ready.take_persisted_messages());
         self.apply(ready.take_committed_entries())?;

@@ -148,10 +148,6 @@ impl World {
 
     fn crash(&mut self, id: u64) {
         let mut log = self.nodes.remove(&id).unwrap().into_log();
-        if self.has_faulty_disk {
-            // A loss is detectable only once the background sync of the mark has ended.
-            log.sync_mark().unwrap();
-        }
         let kept = self.dice.below(log.unflushed() as u64 + 1) as usize;
         log.crash(kept);
         self.down.insert(id, log);

@@ -3,18 +3,14 @@
 //! It has the layout of `file.rs`, with the magic `CAIRNMRK` and format 1. The body is `u64` member id, `u64` directory
 //! id, the [`Mark`], and zeroes up to a fixed size.
 //!
-//! The mark changes after each flush of the log, and a second flush would double the latency of a commit. So the file
-//! is overwritten in place, and another thread syncs it. It fits into one sector, which a power failure does not tear.
+//! The mark is synced after each flush of the log. To keep that cheap, the file is overwritten in place, which changes
+//! no metadata of the file system. It fits into one sector, which a power failure does not tear.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, SyncSender, TrySendError};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
-use cairn_meta::limits::MARK_SYNC_PAUSE_MS;
 use cairn_meta::log::LogError;
 use cairn_meta::log::mark::Mark;
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -34,15 +30,7 @@ pub(super) struct MarkFile {
     dir: PathBuf,
     mark: Mark,
     /// `None` until the first write.
-    syncer: Option<Syncer>,
-}
-
-/// The open file, and the thread that syncs it. Dropping this completes a requested sync.
-#[derive(Debug)]
-struct Syncer {
-    file: File,
-    /// `None` once the thread has been stopped.
-    thread: Option<(SyncSender<()>, JoinHandle<io::Result<()>>)>,
+    file: Option<File>,
 }
 
 impl MarkFile {
@@ -52,7 +40,7 @@ impl MarkFile {
         Ok(MarkFile {
             dir: dir.to_path_buf(),
             mark: own.map(|(_, mark)| mark).unwrap_or_default(),
-            syncer: None,
+            file: None,
         })
     }
 
@@ -60,15 +48,18 @@ impl MarkFile {
         &self.mark
     }
 
-    /// Writes `mark`, and requests a sync in the background. Also fails if an earlier such sync has failed.
+    /// Writes `mark` without waiting for the disk.
     pub(super) fn write(&mut self, identity: Identity, mark: &Mark) -> Result<(), LogError> {
         self.mark.clone_from(mark);
-        let written = match &mut self.syncer {
-            Some(syncer) => syncer.overwrite(&file::encode(MAGIC, FORMAT, &body(identity, mark))),
+        let written = match &self.file {
+            Some(file) => file.write_all_at(&file::encode(MAGIC, FORMAT, &body(identity, mark)), 0),
             None => {
                 // The file may be missing, or have another length.
                 replace(&self.dir, identity, mark)?;
-                Syncer::start(&self.dir.join(NAME)).map(|syncer| self.syncer = Some(syncer))
+                let opened = cairn_trust::atomic_file::no_follow()
+                    .write(true)
+                    .open(self.dir.join(NAME));
+                opened.map(|file| self.file = Some(file))
             }
         };
         written.map_err(|error| self.failed(error))
@@ -76,8 +67,8 @@ impl MarkFile {
 
     /// Makes the mark durable before returning.
     pub(super) fn sync(&mut self, identity: Identity) -> Result<(), LogError> {
-        match &self.syncer {
-            Some(syncer) => syncer.file.sync_data().map_err(|error| self.failed(error)),
+        match &self.file {
+            Some(file) => file.sync_data().map_err(|error| self.failed(error)),
             // The process that wrote the file may have ended before it synced it.
             None => replace(&self.dir, identity, &self.mark),
         }
@@ -85,51 +76,6 @@ impl MarkFile {
 
     fn failed(&self, error: io::Error) -> LogError {
         LogError::io(format!("can't write {}", self.dir.join(NAME).display()), error)
-    }
-}
-
-impl Syncer {
-    fn start(path: &Path) -> io::Result<Syncer> {
-        let open = || cairn_trust::atomic_file::no_follow().write(true).open(path);
-        // Linux reports a failed write once to each open file, so a shared one could hide it from `MarkFile::sync`.
-        let (file, own) = (open()?, open()?);
-        let (requests, requested) = mpsc::sync_channel(1);
-        let work = move || {
-            for () in requested {
-                own.sync_data()?;
-                thread::park_timeout(Duration::from_millis(MARK_SYNC_PAUSE_MS));
-            }
-            Ok(())
-        };
-        let thread = thread::Builder::new().name("mark".into()).spawn(work)?;
-        Ok(Syncer {
-            file,
-            thread: Some((requests, thread)),
-        })
-    }
-
-    fn overwrite(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, 0)?;
-        match self.thread.as_ref().map(|(requests, _)| requests.try_send(())) {
-            Some(Err(TrySendError::Disconnected(()))) => self.stop(),
-            _ => Ok(()),
-        }
-    }
-
-    fn stop(&mut self) -> io::Result<()> {
-        let Some((requests, thread)) = self.thread.take() else {
-            return Ok(());
-        };
-        drop(requests);
-        thread.thread().unpark();
-        thread.join().expect("syncing a file does not panic")
-    }
-}
-
-impl Drop for Syncer {
-    fn drop(&mut self) {
-        // A mark that is not durable is only older.
-        let _ = self.stop();
     }
 }
 

@@ -317,7 +317,7 @@ impl SledLogStore {
 impl LogStore for SledLogStore {
     fn load(&mut self) -> Result<LogContents, LogError> {
         if let Some(identity) = self.identity {
-            // The first write needs space, descriptors and a thread, which may be short later.
+            // The first write needs space and a descriptor, which may be short later.
             self.mark.write(identity, &self.mark.mark().clone())?;
         }
         let mut hard_state = self.read_hard_state()?;

@@ -323,7 +323,6 @@ fn a_power_cut_while_entries_are_replaced_is_no_loss() {
                 while node.poll_action().is_some() {}
             }
             if term == 2 {
-                node.log_mut().sync_mark().unwrap();
                 node.log_mut().fail_flushes();
             }
         }

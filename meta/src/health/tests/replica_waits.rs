@@ -813,3 +813,18 @@ fn joining_device_leaves_and_is_searched_before_the_holder_discards_writes() {
     assert_eq!(rig.state().groups()[&GROUP].joining, []);
     assert_eq!(requested_checks(&mut rig, 3).len(), 1);
 }
+
+#[test]
+fn idle_volume_gets_a_repair_worker_when_one_of_its_devices_has_lost_writes() {
+    let mut rig = with_volume();
+    rig.apply(attach("v", 1, false));
+    rig.fixture.release(V, true);
+    rig.disk(1).commit_seq = 9;
+    start_nodes(&mut rig, &[1]);
+    rig.pass(30);
+    assert_eq!(assigned_node(&rig), None);
+    rig.disk(1).commit_seq = 8;
+    start_nodes(&mut rig, &[1]);
+    rig.pass(10);
+    assert!(assigned_node(&rig).is_some());
+}

@@ -190,6 +190,9 @@ impl State {
             });
         self.devices.insert(id, record);
         self.twins.confirmed_moves.remove(&id.uuid);
+        if device.confirms_lost_writes {
+            self.distrust_replicas_on(&id);
+        }
         let name = self.device_name(&id);
         let mut log = |details, cause: Option<EventCause>| {
             self.log_device_event(Event::new(time_ms, details).with_cause(cause), id);
@@ -210,6 +213,17 @@ impl State {
             );
         }
         Ok(device.confirms_lost_writes)
+    }
+
+    /// Has repair workers refill the replicas on `device` of volumes that nobody uses. They would otherwise stay
+    /// outdated until the next guest starts, and count as healthy.
+    fn distrust_replicas_on(&mut self, device: &DeviceId) {
+        for group in Vec::from_iter(self.groups_on(device).iter().copied()) {
+            let is_written = |it: &&mut Volume| it.generation != Generation::NONE;
+            if let Some(volume) = self.volumes.get_mut(&group.volume).filter(is_written) {
+                volume.replicas_equal = false;
+            }
+        }
     }
 
     /// Returns the initial `DeviceAttributes` of a newly formatted disk. The disk keeps the storage medium and

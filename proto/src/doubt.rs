@@ -97,8 +97,8 @@ pub enum DoubtUpdate {
     /// The doubts stay as they are.
     #[default]
     Keep,
-    /// The metadata servers had seen the device reach this commit when they granted the volume. A device that they have
-    /// not checked since it started, and that started below this commit, has lost commits.
+    /// The metadata servers had seen the device reach this commit when they granted the volume. A device has lost commits
+    /// if it is below this one, or has started below it and has not been checked since.
     Check(CommitSeq),
     /// The holder has proof that the device has lost commits, or that its watermark must not be trusted.
     LostCommits,

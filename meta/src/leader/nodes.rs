@@ -158,6 +158,9 @@ impl Leader {
                 continue;
             }
 
+            // The process has outlasted a revert of its disk, as in a VM's snapshot with memory. Or this heartbeat is
+            // late. Only a registration can tell (rule FD2).
+            response.register_again |= !report.failed && report.commit_seq < self.known_commit(state, &id);
             self.term.observations.record_device(id, now);
             self.mark_if_urgent(&report, state);
             let stamp = InventoryStamp::at(&id, device.inventory_digest, state, &self.term.observations);

@@ -73,7 +73,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match update {
             DoubtUpdate::Keep => None,
             DoubtUpdate::Check(known) => {
-                let since = self.store.commit_check().unverified_since?;
+                // A VM that is reverted together with its memory loses commits without an opening of the store.
+                let since = self
+                    .store
+                    .commit_check()
+                    .unverified_since
+                    .unwrap_or(self.store.commit());
                 coverage::hit_if(since < known, Mark::HolderMarksReplica);
                 (since < known).then_some(DoubtChange::Mark(group))
             }

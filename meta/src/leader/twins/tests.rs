@@ -134,6 +134,19 @@ fn restart_is_checked_against_last_heartbeat_and_loss_resets_known_commit() {
 }
 
 #[test]
+fn heartbeat_below_the_known_commit_makes_the_node_register_again() {
+    let mut rig = cluster();
+    for (commit, is_reverted) in [(COMMIT + 9, false), (COMMIT + 9, false), (COMMIT + 7, true)] {
+        rig.disk(1).commit_seq = commit;
+        let (node, request) = (rig.node(1).caller.clone(), rig.node(1).heartbeat.clone());
+        let response = rig.call_as(&node, |leader, cx, access| {
+            leader.handle_heartbeat(cx, access, &request, Vec::new())
+        });
+        assert_eq!(response.unwrap().register_again, is_reverted);
+    }
+}
+
+#[test]
 fn reboot_or_move_is_admitted_once_old_process_stops_reporting() {
     let rebooted = Process {
         instance_id: 2,

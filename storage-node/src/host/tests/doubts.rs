@@ -49,7 +49,7 @@ fn judge(world: &mut World, has_lost_writes: bool) {
 }
 
 #[test]
-fn join_marks_replica_only_if_device_is_unverified_and_started_below_known_commit() {
+fn join_marks_replica_of_an_unverified_device_that_started_below_the_known_commit() {
     let mut world = unverified();
     let conn = world.take(1);
     assert!(join_with(&mut world, conn, DoubtUpdate::Check(STARTED)).is_empty());
@@ -68,6 +68,16 @@ fn join_marks_replica_only_if_device_is_unverified_and_started_below_known_commi
     judge(&mut world, false);
     world.store_ends();
     assert!(join_with(&mut world, conn, known).is_empty());
+}
+
+#[test]
+fn join_marks_replica_of_a_verified_device_that_is_below_the_known_commit() {
+    let mut world = unverified();
+    judge(&mut world, false);
+    world.store_ends();
+    let conn = world.take(1);
+    let known = DoubtUpdate::Check(CommitSeq(world.host.status().commit.0 + 100));
+    assert!(join_with(&mut world, conn, known).has_lost_commits);
 }
 
 #[test]

@@ -642,7 +642,7 @@ pub fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, cluster: &ClusterV
             addresses: device.addresses.clone(),
             keys: keys.map(|key| key.0.to_vec()).collect(),
             card: Vec::new(),
-            known_commit: cluster.leader.known_commit(cluster.state, &id).0,
+            known_commit: cluster.leader.commit_for_holder(cluster.state, &id).0,
         })
     };
     devices_of(groups).into_iter().filter_map(route).collect()

@@ -91,6 +91,12 @@ impl Doubts {
     }
 }
 
+impl CommitSeq {
+    /// Takes the place of the known commit of a device that has lost commits before. It has used some numbers twice, so
+    /// none proves that it has started with its newest state (rule FD2).
+    pub const UNPROVABLE: CommitSeq = CommitSeq(u64::MAX);
+}
+
 /// The change that a holder's `Join` makes to the doubts about a replica. It is durable before the device responds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DoubtUpdate {

@@ -255,6 +255,7 @@ impl Reporter {
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.reported_commit().0,
                 confirms_lost_writes: status.check.has_unreported_loss,
+                unverified: status.check.unverified_since.is_some(),
                 last_volume: status.last_volume.as_ref().map(Into::into),
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });

@@ -162,6 +162,7 @@ fn registration(node: u32, rng: &mut Rng) -> RegisterNode {
             cluster: None,
             displace: false,
             confirms_lost_writes: false,
+            is_unverified: false,
             known_commit: Default::default(),
         }
     };

@@ -116,6 +116,7 @@ impl World {
             cluster: state.cluster(),
             displace: false,
             confirms_lost_writes: false,
+            is_unverified: false,
             known_commit: Default::default(),
         };
         let registration = RegisterNode {

@@ -135,6 +135,7 @@ fn device(number: u8) -> RegisterDevice {
     RegisterDevice {
         last_volume: None,
         confirms_lost_writes: false,
+        unverified: false,
         id: Some(DeviceId {
             uuid: vec![number; 16],
             incarnation: 1,

@@ -164,6 +164,14 @@ impl Leader {
         recorded.max(reported).unwrap_or_default()
     }
 
+    /// Returns the commit against which a holder has `device` checked (rule FD3).
+    pub fn commit_for_holder(&self, state: &State, device: &DeviceId) -> CommitSeq {
+        match state.devices().get(device).is_some_and(|it| it.lost_writes) {
+            true => CommitSeq::UNPROVABLE,
+            false => self.known_commit(state, device),
+        }
+    }
+
     /// Lowers the commit from the heartbeats of `device`, which has lost all after `kept` and counts on from there.
     pub(crate) fn forget_commits_after(&mut self, device: &DeviceId, kept: CommitSeq) {
         if let Some(device) = self.term.devices.all.get_mut(device) {

@@ -224,7 +224,7 @@ impl Rig {
     }
 
     /// Registers node `number`. Returns whether the leader suspects that a device has lost writes.
-    fn register(&mut self, number: u8, confirms_lost_writes: bool) -> bool {
+    pub(crate) fn register(&mut self, number: u8, confirms_lost_writes: bool) -> bool {
         let feature_level = self.state().feature_level().0;
         let sender = self.node(number);
         let caller = sender.caller.clone();
@@ -239,6 +239,7 @@ impl Rig {
             used_bytes: disk.used_bytes,
             commit_seq: CommitSeq(disk.commit_seq),
             confirms_lost_writes,
+            is_unverified: true,
             ..registration(device_id(disk.id.as_ref()).unwrap())
         });
         let command = RegisterNode {

@@ -128,6 +128,8 @@ record! {
         /// Whether the device has accepted that it has lost writes, and has marked its replicas. This rules out a
         /// delayed registration, whose commit is merely out of date.
         pub confirms_lost_writes: bool,
+        /// Whether the device has started since the metadata servers last checked its commit.
+        pub is_unverified: bool,
         /// The highest commit of the device that the proposer knows. Heartbeats are ahead of the replicated state.
         pub known_commit: CommitSeq,
     }

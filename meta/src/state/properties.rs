@@ -51,6 +51,7 @@ fn any_registration() -> impl Strategy<Value = DeviceRegistration> {
             commit_seq: CommitSeq(seq),
             displace,
             confirms_lost_writes: seq % 7 == 1,
+            is_unverified: seq % 2 == 1,
             known_commit: Default::default(),
             cluster: cluster.map(ClusterId).filter(|_| seq == 0),
             ..registration(id)

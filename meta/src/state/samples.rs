@@ -146,6 +146,7 @@ pub(crate) fn registration(id: DeviceId) -> DeviceRegistration {
         cluster: None,
         displace: false,
         confirms_lost_writes: false,
+        is_unverified: false,
         known_commit: Default::default(),
     }
 }

@@ -72,6 +72,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn doubt_change(&self, group: GroupId, update: DoubtUpdate) -> Option<DoubtChange> {
         match update {
             DoubtUpdate::Keep => None,
+            DoubtUpdate::Check(CommitSeq::UNPROVABLE) => {
+                // A device that does not know of its loss was reverted again, together with its node's memory.
+                let check = self.store.commit_check();
+                (check.unverified_since.is_some() || !check.has_ever_lost).then_some(DoubtChange::Mark(group))
+            }
             DoubtUpdate::Check(known) => {
                 // A VM that is reverted together with its memory loses commits without an opening of the store.
                 let since = self

@@ -15,6 +15,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{GroupId, Layer, TableNumber, VolumeId};
 use cairn_proto::message::{Failed, FailureKind, Holder, Message, Viewed, Views};
 use cairn_proto::planted::Planted;
+use cairn_proto::signed::OriginUse;
 use cairn_proto::views::{StampedTable, TableStamp};
 
 use super::access::Access;

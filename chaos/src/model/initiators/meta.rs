@@ -49,6 +49,7 @@ pub(in crate::model) fn node(number: u8) -> Command {
         cluster: None,
         displace: false,
         confirms_lost_writes: false,
+        is_unverified: false,
         known_commit: Default::default(),
     };
     Command::Node(NodeCommand::RegisterNode(RegisterNode {

@@ -682,6 +682,7 @@ impl NodeActor {
             cluster: Some(setup.cluster),
             displace: false,
             confirms_lost_writes: status.check.has_unreported_loss,
+            is_unverified: status.check.unverified_since.is_some(),
             known_commit: Default::default(),
         };
         let command = RegisterNode {

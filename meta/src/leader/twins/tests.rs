@@ -147,6 +147,18 @@ fn heartbeat_below_the_known_commit_makes_the_node_register_again() {
 }
 
 #[test]
+fn device_that_has_lost_writes_marks_its_replicas_after_each_start() {
+    let mut rig = cluster();
+    rig.disk(1).commit_seq = COMMIT - 2;
+    rig.start_node(1);
+    let for_holder = rig.call(|leader, cx| leader.commit_for_holder(cx.state, &device(1)));
+    assert_eq!(for_holder, CommitSeq::UNPROVABLE);
+    // The operator tries a newer snapshot of the disk, which has no marks.
+    rig.disk(1).commit_seq = COMMIT - 1;
+    assert!(rig.register(1, false));
+}
+
+#[test]
 fn reboot_or_move_is_admitted_once_old_process_stops_reporting() {
     let rebooted = Process {
         instance_id: 2,

@@ -11,7 +11,7 @@ use crate::limits::{
 use crate::state::cluster::upgrade::ProcessRef;
 use crate::state::command::{DeviceRegistration, DeviceReport, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventCause, EventDetails};
-use crate::state::model::{Device, DeviceState, Node, State};
+use crate::state::model::{Device, DeviceState, Node, State, Volume};
 use crate::state::nodes::DeviceAttributes;
 use crate::state::recovery::{NO_NODE, NO_RUN};
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
@@ -143,14 +143,18 @@ impl State {
         let known = self.devices.get(&id);
         let run = self.nodes[&node].run;
         let known_commit = known.map(|known| known.commit_seq.max(device.known_commit));
+        let is_behind = known_commit.is_some_and(|known| device.commit_seq < known);
+        let has_lost_before = known.is_some_and(|known| known.lost_writes);
+        // After a loss the device has used some numbers twice, so an older state of its disk may have a higher one.
+        let may_be_behind = is_behind || (has_lost_before && device.is_unverified);
         // This may be a delayed message, so nothing changes until the device has marked its replicas and confirms.
-        if !device.confirms_lost_writes && known_commit.is_some_and(|known| device.commit_seq < known) {
+        if !device.confirms_lost_writes && may_be_behind {
             coverage::hit(Mark::LostWritesUnconfirmed);
             return Ok(true);
         }
-        let forgot = device.confirms_lost_writes || known.is_some_and(|known| known.lost_writes);
-        // A device repeats its confirmation until it has stored the response.
-        let is_repeated = known.is_some_and(|known| known.lost_writes && known.commit_seq == device.commit_seq);
+        let forgot = device.confirms_lost_writes || has_lost_before;
+        // A device repeats its confirmation until it has stored the response, and after each start.
+        let is_repeated = known.is_some_and(|known| known.lost_writes && known.commit_seq <= device.commit_seq);
         let loss = (device.confirms_lost_writes && !is_repeated).then(|| EventCause::CommitLost {
             // A device may also have found by itself that it has lost the commit after its last one.
             commit: known_commit

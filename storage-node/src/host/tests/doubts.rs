@@ -81,6 +81,28 @@ fn join_marks_replica_of_a_verified_device_that_is_below_the_known_commit() {
 }
 
 #[test]
+fn join_marks_replica_of_a_device_with_an_earlier_loss_until_its_start_is_checked() {
+    let mut world = unverified();
+    let check = DoubtUpdate::Check(CommitSeq::UNPROVABLE);
+    let is_marked = |world: &World| world.host.doubt_change(GROUP, check).is_some();
+    for _mark_then_confirm in 0..2 {
+        assert!(is_marked(&world));
+        judge(&mut world, true);
+        world.store_ends();
+    }
+    assert!(!is_marked(&world));
+}
+
+#[test]
+fn join_marks_replica_of_a_verified_device_that_has_forgotten_its_loss() {
+    let mut world = unverified();
+    judge(&mut world, false);
+    world.store_ends();
+    let conn = world.take(1);
+    assert!(join_with(&mut world, conn, DoubtUpdate::Check(CommitSeq::UNPROVABLE)).has_lost_commits);
+}
+
+#[test]
 fn join_that_creates_replica_applies_its_update() {
     let mut world = unverified();
     let conn = world.peer();

@@ -223,7 +223,7 @@ impl MetaActor {
                         Outcome::Attached { groups, .. } => {
                             let mut devices = devices_of(cx.state, groups);
                             for (id, device) in &mut devices {
-                                device.commit_seq = self.leader.known_commit(cx.state, id);
+                                device.commit_seq = self.leader.commit_for_holder(cx.state, id);
                             }
                             devices
                         }

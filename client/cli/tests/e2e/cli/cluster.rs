@@ -95,6 +95,7 @@ impl Cluster {
             let device = internal::RegisterDevice {
                 last_volume: None,
                 confirms_lost_writes: false,
+                unverified: false,
                 id: Some(internal::DeviceId {
                     uuid: vec![n; 16],
                     incarnation: 1,

@@ -45,6 +45,7 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
         cluster: cluster_id(&device.cluster_id)?,
         displace: false,
         confirms_lost_writes: device.confirms_lost_writes,
+        is_unverified: device.unverified,
         known_commit: Default::default(),
     })
 }

@@ -345,6 +345,7 @@ fn of_views(holder: Holder, range: BlockRange) -> [Message; 4] {
         Message::ReadSnapshot(ReadSnapshot {
             capability: capability.into(),
             cut,
+            reads_origin: true,
             group,
             layer: Layer(1),
             range,
@@ -352,6 +353,7 @@ fn of_views(holder: Holder, range: BlockRange) -> [Message; 4] {
         Message::CollectSnapshot(CollectSnapshot {
             capability: capability.into(),
             cut,
+            reads_origin: true,
             group,
             above: Version::ZERO,
             from: Cursor::default(),

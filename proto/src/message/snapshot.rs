@@ -18,6 +18,9 @@ pub struct ReadSnapshot {
     /// Version of the last write that the snapshot includes, as recorded by the metadata service. The device serves the
     /// read only if its replica has every write up to this one.
     pub cut: Version,
+    /// True if the reader takes the blocks that the snapshot lacks from its volume's origin. Otherwise it may rely on
+    /// blocks that flattening has copied into the snapshot.
+    pub reads_origin: bool,
     pub group: GroupIndex,
     /// Number that identifies the snapshot within its volume.
     pub layer: Layer,
@@ -29,6 +32,7 @@ impl ReadSnapshot {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
         out.put_u64(self.cut.to_bits());
+        out.put_u8(self.reads_origin.into());
         put_location(out, self.group, self.layer, self.range);
         DataPart::new()
     }
@@ -37,11 +41,13 @@ impl ReadSnapshot {
         no_data(&data)?;
         let capability = Box::new(Capability::decode(reader)?);
         let cut = Version::from_bits(reader.u64()?);
+        let reads_origin = reader.bool("reads origin")?;
         let (group, layer, range) = get_location(reader)?;
         check_blocks_bounded(range)?;
         Ok(ReadSnapshot {
             capability,
             cut,
+            reads_origin,
             group,
             layer,
             range,
@@ -57,6 +63,8 @@ pub struct CollectSnapshot {
     /// The last write version that the snapshot includes. As for [`ReadSnapshot`], the device serves the request only
     /// if its replica has every write up to this version.
     pub cut: Version,
+    /// See [`ReadSnapshot::reads_origin`].
+    pub reads_origin: bool,
     pub group: GroupIndex,
     /// Filter for the listing: only blocks written after the write with this version are listed.
     pub above: Version,
@@ -71,6 +79,7 @@ impl CollectSnapshot {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
         out.put_u64(self.cut.to_bits());
+        out.put_u8(self.reads_origin.into());
         out.put_u32(self.group.0.into());
         out.put_u64(self.above.to_bits());
         self.from.encode(out);
@@ -83,6 +92,7 @@ impl CollectSnapshot {
         Ok(CollectSnapshot {
             capability: Box::new(Capability::decode(reader)?),
             cut: Version::from_bits(reader.u64()?),
+            reads_origin: reader.bool("reads origin")?,
             group: get_group_index(reader)?,
             above: Version::from_bits(reader.u64()?),
             from: Cursor::decode(reader)?,

@@ -377,6 +377,7 @@ fn of_views() -> impl Strategy<Value = Message> {
                 2 => Message::ReadSnapshot(ReadSnapshot {
                     capability,
                     cut,
+                    reads_origin: which < 4,
                     group,
                     layer,
                     range,
@@ -384,6 +385,7 @@ fn of_views() -> impl Strategy<Value = Message> {
                 _ => Message::CollectSnapshot(CollectSnapshot {
                     capability,
                     cut,
+                    reads_origin: which < 4,
                     group,
                     above: Version::OF_ORIGIN,
                     from,

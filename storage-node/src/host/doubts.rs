@@ -129,9 +129,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Whether the replica of `group` may have lost blocks that flattening had copied from the volume's origin. No
     /// other loss can change a snapshot that the replica has completely: its writes were committed before that was
     /// recorded.
-    pub(super) fn may_lack_origin_blocks(&self, group: GroupId, origin: OriginUse) -> bool {
+    ///
+    /// `origin` is from the stored table. It says nothing about a marked replica, because a holder sends the newest table
+    /// before it refills the replica. A reader that `reads_origin` itself does not wait for the check of the device,
+    /// which needs the metadata servers.
+    pub(super) fn may_lack_origin_blocks(&self, group: GroupId, origin: OriginUse, reads_origin: bool) -> bool {
         let doubts = self.store.doubts(group);
-        (doubts.has_lost_commits && origin != OriginUse::None)
+        let is_unverified = self.store.commit_check().unverified_since.is_some();
+        let was_clone = origin != OriginUse::None || self.tables.has_ended_an_origin;
+        doubts.has_lost_commits
+            || (is_unverified && was_clone && !reads_origin)
             || doubts.writes.iter().any(|write| write.version == Version::OF_ORIGIN)
     }
 }

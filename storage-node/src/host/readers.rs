@@ -28,6 +28,8 @@ pub(super) struct Snapshot {
     group: GroupIndex,
     layer: Layer,
     cut: Version,
+    /// See [`ReadSnapshot::reads_origin`].
+    reads_origin: bool,
 }
 
 impl<S: ReplicaStore> DeviceHost<S> {
@@ -69,12 +71,19 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn read_snapshot(&mut self, request: &Request, read: &ReadSnapshot) {
         let ReadSnapshot {
             cut,
+            reads_origin,
             group,
             layer,
             range,
             ..
         } = *read;
-        if let Some(reads) = self.admit_reader(request, &read.capability, Snapshot { group, layer, cut }) {
+        let snapshot = Snapshot {
+            group,
+            layer,
+            cut,
+            reads_origin,
+        };
+        if let Some(reads) = self.admit_reader(request, &read.capability, snapshot) {
             let (task, work) = view_read(request.holder.group(group), layer, range);
             self.enqueue_reader(request, reads, range.count(), task, work);
         }
@@ -83,6 +92,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn collect_snapshot(&mut self, request: &Request, collect: &CollectSnapshot) {
         let CollectSnapshot {
             cut,
+            reads_origin,
             group,
             above,
             from,
@@ -90,7 +100,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             ..
         } = *collect;
         let layer = from.layer;
-        if let Some(reads) = self.admit_reader(request, &collect.capability, Snapshot { group, layer, cut }) {
+        let snapshot = Snapshot {
+            group,
+            layer,
+            cut,
+            reads_origin,
+        };
+        if let Some(reads) = self.admit_reader(request, &collect.capability, snapshot) {
             let work = StoreRequest::Collect {
                 group: request.holder.group(group),
                 from,
@@ -126,11 +142,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             group: index,
             layer,
             cut,
+            reads_origin,
         } = snapshot;
         let group = GroupId { volume, index };
         let held = self.store.table(volume);
         let own = held
-            .filter(|held| !self.may_lack_origin_blocks(group, held.proof.origin))
+            .filter(|held| !self.may_lack_origin_blocks(group, held.proof.origin, reads_origin))
             .map(|held| held.table)
             .filter(|table| table.head() != layer)
             .and_then(|table| Some(table.view(layer)?.cut));

@@ -49,6 +49,8 @@ pub(super) struct PendingTables {
     /// 1. A new table deletes a snapshot, merging its writes with later ones, and the store rejects the table.
     /// 2. A read of the merged state follows. Under the old table, it misses the later writes.
     awaited: BTreeMap<VolumeId, TableStamp>,
+    /// Whether a table has ended the origin of a clone since the store was opened.
+    pub(super) has_ended_an_origin: bool,
 }
 
 struct Barrier {
@@ -328,6 +330,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter(|held| held.stamp.generation == holder.generation);
         let known = held.filter(|held| held.table == table || held.table.abort_attempt() == table);
         let proof = known.map_or_else(|| proof.into(), |held| held.proof);
+        let had_origin = self
+            .store
+            .table(holder.volume)
+            .is_some_and(|it| it.proof.origin != OriginUse::None);
+        self.tables.has_ended_an_origin |= had_origin && proof.origin == OriginUse::None;
         synced_through
             .retain(|(group, mark)| *mark <= table.last_cut() && self.accepts_mark(holder.group(*group), *mark));
         let work = StoreRequest::SetViews {

@@ -418,6 +418,7 @@ impl Fetch {
     fn request(&self, source: &Source) -> Message {
         let capability = Box::new(source.capability);
         let cut = source.cut;
+        let reads_origin = self.source.has_origin;
         let layer = source.layer;
         let range = self.range;
         let group = source.group_of(range);
@@ -425,6 +426,7 @@ impl Fetch {
             FetchKind::Blocks { .. } => Message::ReadSnapshot(ReadSnapshot {
                 capability,
                 cut,
+                reads_origin,
                 group,
                 layer,
                 range,
@@ -432,6 +434,7 @@ impl Fetch {
             FetchKind::List { above } => Message::CollectSnapshot(CollectSnapshot {
                 capability,
                 cut,
+                reads_origin,
                 group,
                 above,
                 from: Cursor {

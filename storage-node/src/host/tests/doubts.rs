@@ -176,16 +176,22 @@ fn probe_learns_whether_its_blocks_are_in_doubt() {
 }
 
 #[test]
-fn only_lost_copies_from_an_origin_put_snapshots_in_doubt() {
+fn replica_that_may_have_lost_copies_from_an_origin_serves_no_snapshot() {
     let mut world = unverified();
     let conn = world.take(1);
     let in_doubt = |world: &World| {
-        [OriginUse::Flattens, OriginUse::None].map(|origin| world.host.may_lack_origin_blocks(GROUP, origin))
+        [OriginUse::Flattens, OriginUse::None].map(|origin| world.host.may_lack_origin_blocks(GROUP, origin, false))
     };
     add_doubt(&mut world, 5, Version::new(holder(1).generation, Seq::new(1).unwrap()));
+    assert_eq!(in_doubt(&world), [true, false], "the disk may have been reverted");
+    assert!(!world.host.may_lack_origin_blocks(GROUP, OriginUse::Reads, true));
+    judge(&mut world, false);
+    world.store_ends();
     assert_eq!(in_doubt(&world), [false, false]);
-    join_with(&mut world, conn, DoubtUpdate::LostCommits);
-    assert_eq!(in_doubt(&world), [true, false]);
+    let marked = join_with(&mut world, conn, DoubtUpdate::LostCommits);
+    assert_eq!(in_doubt(&world), [true, true]);
+    join_with(&mut world, conn, DoubtUpdate::Settle(marked.recorded_at));
+    assert_eq!(in_doubt(&world), [false, false]);
     add_doubt(&mut world, 5, Version::OF_ORIGIN);
     assert_eq!(in_doubt(&world), [true, true]);
 }

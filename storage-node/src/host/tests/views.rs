@@ -63,6 +63,7 @@ fn read_with(capability: Capability, cut: Version) -> Message {
     Message::ReadSnapshot(ReadSnapshot {
         capability: capability.into(),
         cut,
+        reads_origin: false,
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(5, 1),

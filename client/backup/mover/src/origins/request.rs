@@ -133,6 +133,7 @@ mod tests {
             let request = Message::ReadSnapshot(ReadSnapshot {
                 capability: Box::new(grant.sign(signer, cluster)),
                 cut: Version::ZERO,
+                reads_origin: false,
                 group: GroupIndex(0),
                 layer,
                 range: BlockRange::new(ChunkIndex(0), 0, 1).unwrap(),

@@ -446,7 +446,10 @@ impl Probe {
             // If a resize has added the group, it is still unknown here. The next retry fetches it.
             let config = held.groups.get(usize::from(group.0));
             let members = config.map_or(&[][..], |config| &config.in_sync);
-            if read.complete.is_none() && read.is_unwritten(members.len()) {
+            // The rescue set may have writes that all members have lost (rule FD4).
+            let lacks_witness = config.is_some_and(|it| !it.rescue.is_empty())
+                && read.requests.values().all(|state| *state != ReadState::Responded);
+            if read.complete.is_none() && read.is_unwritten(members.len()) && !lacks_witness {
                 let absent = (BlockState::ABSENT, Some(Bytes::new()));
                 read.blocks = vec![absent; range.count() as usize];
                 read.complete = Some(self.queries_sent);
@@ -457,7 +460,7 @@ impl Probe {
                 read.blocks = std::mem::take(&mut read.intact.1);
                 read.complete = Some(self.queries_sent);
             }
-            if read.complete.is_none() && read.is_complete(&self.settings, members.len()) {
+            if read.complete.is_none() && read.is_complete(&self.settings, members.len()) && !lacks_witness {
                 read.is_blocked_by_damage =
                     !read.is_readable() && config.is_some_and(|it| self.damage_waits.should_wait(now, group, it));
                 read.complete = (!read.is_blocked_by_damage).then_some(self.queries_sent);

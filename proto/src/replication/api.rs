@@ -501,6 +501,8 @@ pub enum Notice {
         /// Commit sequence that the device came back with.
         found: CommitSeq,
     },
+    /// A member lacks a write that all members once had, so its device has lost commits (rule FD14).
+    BehindWatermark { group: GroupIndex, device: DeviceId },
     /// Blocks were found damaged on a member.
     Damage {
         group: GroupIndex,
@@ -595,6 +597,10 @@ impl fmt::Display for Notice {
                 f,
                 "device {device} has lost acknowledged writes: it had acknowledged commit {expected}, but \
                  reconnected at commit {found}; its replicas are resynchronized before use"
+            ),
+            Notice::BehindWatermark { group, device } => write!(
+                f,
+                "group {group}: device {device} has lost acknowledged writes; its replica is resynchronized before use"
             ),
             Notice::Damage { group, device, range } => {
                 write!(

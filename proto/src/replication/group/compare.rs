@@ -344,6 +344,11 @@ impl Group {
                 break;
             };
             reconcile.chunk = segment.range.chunk();
+            let above = reconcile.above;
+            let reverted = self.behind_watermark(cx, participants, &segment, above);
+            if !reverted.is_empty() {
+                return self.distrust_behind_watermark(cx, reverted);
+            }
             self.note_differences(cx, &segment);
         }
         let lacks_much = |slot: Slot| self.replicas[slot].dirty.blocks() >= EARLY_REPAIRS_MIN;

@@ -1,11 +1,14 @@
-//! Members that may have lost acknowledged writes (rules FD3, FD4, FD9 and FD12): what the holder knows of their
+//! Members that may have lost acknowledged writes (rules FD3, FD4, FD9, FD12 and FD14): what the holder knows of their
 //! doubts, which members it compares, and when it tells a device that its doubts are settled.
 
+use super::listing::Segment;
 use super::{Group, Replica, Role, Slot, SlotMask};
+use crate::block::{BlockState, Content};
 use crate::coverage::{self, Mark};
 use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{CommitSeq, Version};
 use crate::planted::Planted;
+use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::units::BlockRange;
 
@@ -311,18 +314,71 @@ impl Group {
         awaited.minus(self.startup.loss_accepted)
     }
 
+    /// Returns true if the group may have undone the write `version` on purpose, so that its absence proves nothing.
+    fn may_have_given_up(&self, cx: &Context, version: Version) -> bool {
+        // The writes that a generation gives up are older than itself. So its own writes remain a proof, although their
+        // watermark no longer shortens a resync (rule 72).
+        version.generation() < cx.views.lineage.views.rewritten
+            || self.config.origin.loss_accepted
+            || self.has_dropped_writes
+    }
+
+    /// Returns the compared members that lack a write which all of them once had, by the watermark of one (rule FD14).
+    /// They have listed `segment`, and no intact block up to the version `above`.
+    pub(super) fn behind_watermark(
+        &self,
+        cx: &Context,
+        compared: SlotMask,
+        segment: &Segment,
+        above: Version,
+    ) -> SlotMask {
+        let listed = || compared.iter().zip(&segment.states);
+        let is_proof = |(slot, state): &(Slot, &BlockState)| {
+            let replica = &self.replicas[*slot];
+            state.version > above.max(Version::OF_ORIGIN)
+                && state.version <= replica.stable
+                && state.version.generation() < cx.holder.generation
+                && !replica.doubts.is_reverted
+                && !self.may_have_given_up(cx, state.version)
+        };
+        let Some(proven) = listed().filter(is_proof).map(|(_, state)| state.version).max() else {
+            return SlotMask::NONE;
+        };
+        // Another member's doubt counts too, because this one may have been filled from it (rule 33).
+        let is_in_doubt = |version| {
+            compared
+                .iter()
+                .any(|it| self.replicas[it].doubts.has_write_above(segment.range, version))
+        };
+        let has_lost = |(slot, state): &(Slot, &BlockState)| {
+            state.version < proven
+                && state.content != Content::Damaged
+                && !self.replicas[*slot].doubts.is_reverted
+                && !is_in_doubt(state.version)
+        };
+        listed().filter(has_lost).map(|(slot, _)| slot).collect()
+    }
+
+    /// Treats `members` as having lost commits, and starts the comparison again (rule FD14).
+    pub(super) fn distrust_behind_watermark(&mut self, cx: &mut Context, members: SlotMask) {
+        for slot in members.iter() {
+            let (group, device) = (self.index, cx.members[self.member_at(slot)].device);
+            cx.notice(Notice::BehindWatermark { group, device });
+            self.member_reverted(cx, slot);
+            self.join(cx, slot);
+        }
+        // These reads may have counted the members' responses.
+        self.queue_early_reads();
+        self.reconcile_lost(cx);
+    }
+
     /// Returns true if the joining member `target` has a write that all in-sync members once had, and that the group has
     /// lost since (rule FD9). `own` is its version of a block of which the group has only an older one.
     pub(super) fn proves_loss(&self, cx: &Context, target: Slot, own: Version) -> bool {
         let replica = &self.replicas[target];
-        // The writes that a generation gives up on purpose are older than itself. So its own writes remain a proof,
-        // although the watermark no longer shortens a resync (rule 72).
-        let may_be_given_up = own.generation() < cx.views.lineage.views.rewritten
-            || self.config.origin.loss_accepted
-            || self.has_dropped_writes;
         replica.role == Role::Joining
             && own <= replica.stable
-            && !may_be_given_up
+            && !self.may_have_given_up(cx, own)
             && !cx.has_bug(Planted::NewerReplicaOverwritten)
     }
 

@@ -509,12 +509,14 @@ impl Group {
     /// Raises the stable watermark (the version up to which all in-sync members have every write) to just below the
     /// oldest write that still awaits some member's response. Does not wait for joining members to be filled.
     fn advance_stable(&mut self, generation: crate::ids::Generation) {
-        let all_in_sync = self.phase.is_serving()
-            && self
-                .in_sync
-                .iter()
-                .all(|slot| self.replicas[slot].is_complete() && !self.replicas[slot].behind);
-        if !all_in_sync {
+        let has_every_write = |slot: Slot| self.replicas[slot].is_complete() && !self.replicas[slot].behind;
+        // Meta may already have admitted a member. If that lacked a write below the watermark, a later holder would
+        // blame its disk (rule FD14).
+        let proposed = self.change.map_or(SlotMask::NONE, |change| change.in_sync);
+        let mut admitted = proposed.minus(self.in_sync).iter();
+        let all_in_sync =
+            self.in_sync.iter().all(has_every_write) && admitted.all(|it| self.replicas[it].is_complete());
+        if !self.phase.is_serving() || !all_in_sync {
             return;
         }
         let first_open = self.io.writes.keys().next().copied().unwrap_or(self.next_seq);

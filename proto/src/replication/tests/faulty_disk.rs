@@ -671,6 +671,30 @@ fn only_member_whose_replica_is_gone_waits_for_an_operator() {
     assert!(wait.is_loss_of_only_member() && wait.writes.is_empty(), "{wait:?}");
 }
 
+#[test]
+fn watermark_of_another_member_reveals_lost_commits() {
+    let mut world = written(Planted::Nothing);
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    // The second write tells all members that the first one is stable.
+    for block in [6, 7] {
+        write(&mut world, 0, block, 1);
+        while world.deliver_any() {}
+    }
+    world.disconnect(0, C);
+    write(&mut world, 0, BLOCK, 1);
+    let newest = value(&world, B);
+    world.abandon(0);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    world.restart(A);
+    let h = attach(&mut world);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    assert_eq!(world.run_until_wait(h).lost_commits, [world.devices[A].id]);
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+    assert_eq!(value(&world, A), newest);
+}
+
 /// Cuts the power of a while it stores a write of `block`, and starts it again.
 fn tear_write(world: &mut World, block: u32) {
     assert!(world.submit(0, range(block, 1), true));

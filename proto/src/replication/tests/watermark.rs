@@ -109,6 +109,7 @@ fn member_that_lost_its_data_does_not_get_the_old_watermark() {
     assert_eq!(world.devices[2].blocks.len(), 1);
     world.abandon(0);
     let (h, _) = take_over(&mut world);
+    world.run_until("complete", |world| world.is_complete(h));
     let versions = |d: usize| world.devices[d].blocks.values().map(|held| held.state.version);
     assert!(versions(0).eq(versions(2)), "it has everything again");
     reads_as_written(&mut world, h);

@@ -141,6 +141,14 @@ impl Group {
         if !self.recovery_candidates(cx).minus(change.in_sync).is_empty() {
             return false;
         }
+        // A power cut may still take an open write from a member that had missed the acknowledged one before it (rule
+        // 19). A group that is too small for the open write's quorum can't wait for it.
+        let has_quorum = change.in_sync.and(self.in_sync).len() >= cx.settings.quorums.write(self.in_sync.len());
+        let ejects = !self.in_sync.minus(change.in_sync).is_empty();
+        let mut hiding = self.io.writes.values().map(|write| write.hides_missed_write);
+        if ejects && has_quorum && hiding.any(|members| !members.and(change.in_sync).is_empty()) {
+            return false;
+        }
         if self.phase.is_comparing() {
             let stands_in = self.equal_minority(cx).is_some_and(|level| {
                 let joiners = change.in_sync.minus(self.in_sync);

@@ -54,6 +54,8 @@ pub(super) struct WriteState {
     /// Members to which the write was sent on a connection that has since closed. They may have it, or may still apply
     /// it.
     pub(super) doubtful: SlotMask,
+    /// The members on which this write, while open, has replaced an acknowledged write that they lacked.
+    pub(super) hides_missed_write: SlotMask,
     /// True if a member that may have the write has left the group. If it rejoins, it may be the only one with this
     /// content.
     pub(super) left_with: bool,
@@ -156,6 +158,7 @@ impl Group {
             durable: SlotMask::NONE,
             refused: SlotMask::NONE,
             doubtful: SlotMask::NONE,
+            hides_missed_write: SlotMask::NONE,
             left_with: false,
             undo: None,
             merged: MergedReads::default(),
@@ -244,6 +247,10 @@ impl Group {
         let range = write.range;
         let bytes = write.bytes;
         let acknowledged = write.acknowledged;
+        let replica = &self.replicas[slot];
+        if !acknowledged && !replica.is_complete() && !replica.holds(layer, range) {
+            write.hides_missed_write.insert(slot);
+        }
         // The write may have been withheld from the other members until this recently full one accepted it.
         if !write.unsent.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
             self.send_write(cx, seq);
@@ -362,6 +369,7 @@ impl Group {
         write.acknowledged = true;
         write.message = None;
         write.undo = None;
+        let has_held_up_change = !std::mem::replace(&mut write.hides_missed_write, SlotMask::NONE).is_empty();
         let missed = write.unsent.or(write.refused);
         let pending = write.pending;
         self.close_write(range);
@@ -387,7 +395,7 @@ impl Group {
         cx.note_guest(false, range.count(), began);
         self.end_write(cx, waiter, Ok(()));
         self.end_if_done(cx, seq);
-        if !missed.is_empty() {
+        if !missed.is_empty() || has_held_up_change {
             self.touch(cx);
         }
     }

@@ -695,6 +695,24 @@ fn watermark_of_another_member_reveals_lost_commits() {
     assert_eq!(value(&world, A), newest);
 }
 
+#[test]
+fn open_write_over_a_missed_one_does_not_permit_an_ejection() {
+    let mut world = written(Planted::Nothing);
+    world.disconnect(0, A);
+    write(&mut world, 0, BLOCK, 1);
+    world.crash(B);
+    assert!(world.submit(0, range(BLOCK, 1), true));
+    let _lost = world.catch(0, [C], |message| matches!(message, Message::Write(_)));
+    world.connect(0, A);
+    run_for(&mut world, usual().eject_after * 2);
+    assert!(!world.is_idle(0) && value(&world, A) != value(&world, C));
+    assert!(is_in_sync(&world, B));
+    world.disconnect(0, C);
+    world.connect(0, C);
+    world.run_until("b is ejected", |world| !is_in_sync(world, B));
+    assert!(world.is_idle(0));
+}
+
 /// Cuts the power of a while it stores a write of `block`, and starts it again.
 fn tear_write(world: &mut World, block: u32) {
     assert!(world.submit(0, range(block, 1), true));

@@ -254,6 +254,9 @@ pub(crate) const WRITE_BACK_BASES_MAX: usize = 1024;
 /// Time after which a group reports that it waits for a device (rule FD8).
 pub(super) const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);
 
+/// Time after the end of a wait during which the awaited member may not join, so that it is ejected (rule FD11).
+pub(super) const EJECTION_AFTER_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// Maximum number of damaged blocks recorded per group member in order to count each only once.
 pub(super) const DAMAGE_NOTED_MAX: usize = 4096;
 

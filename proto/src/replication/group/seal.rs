@@ -44,6 +44,9 @@ impl Group {
         if !is_needed || !is_possible || self.awaits_renewal || self.is_join_in_flight(cx, slot) {
             return;
         }
+        if self.must_be_searched_first(cx, slot) {
+            return cx.arm_member(replica.member);
+        }
         self.informing.insert(slot);
         let join = Message::Join(Join {
             holder: cx.holder,

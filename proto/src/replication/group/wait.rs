@@ -6,7 +6,7 @@ use crate::coverage::{self, Mark};
 use crate::doubt::Doubt;
 use crate::ids::Version;
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::WAIT_REPORTED_AFTER;
+use crate::replication::limits::{EJECTION_AFTER_WAIT_MAX, WAIT_REPORTED_AFTER};
 use crate::replication::wait::{GroupWait, WAIT_WRITES_MAX, WaitCause};
 use crate::time::Time;
 
@@ -17,6 +17,8 @@ pub(super) struct WaitState {
     /// Number of the current or last wait.
     number: u32,
     since: Time,
+    /// The time at which the metadata servers last ended a wait.
+    ended_at: Time,
 }
 
 impl WaitState {
@@ -160,9 +162,28 @@ impl Group {
     /// not been accepted, because a renewal would end that wait without a record (rule FD12).
     pub(crate) fn is_ending_wait(&self, cx: &Context) -> bool {
         // A group that can't eject the member must not hold up the others.
-        let can_eject =
-            !self.is_renewal_due && (self.present().len() >= self.compared_min(cx) || self.has_substitute(cx));
-        (!self.startup.given_up.and(self.in_sync).is_empty() && can_eject) || !self.only_member_with_loss().is_empty()
+        (!self.startup.given_up.and(self.in_sync).is_empty() && self.can_eject_given_up(cx))
+            || !self.only_member_with_loss().is_empty()
+    }
+
+    fn can_eject_given_up(&self, cx: &Context) -> bool {
+        !self.is_renewal_due && (self.present().len() >= self.compared_min(cx) || self.has_substitute(cx))
+    }
+
+    /// Returns true if the member in `slot` has returned between the timeout of its wait and its ejection. This holder
+    /// may have written older content back since, and a repair would replace the discarded writes with that before the
+    /// member's node has saved them (rule FD11).
+    pub(super) fn must_be_searched_first(&self, cx: &Context, slot: Slot) -> bool {
+        let timed_out = self
+            .startup
+            .given_up
+            .minus(self.startup.loss_accepted)
+            .and(self.in_sync);
+        // The ejection may turn out to need this member, for example because another one is full or has lost commits.
+        let is_ejection_likely = self.can_eject_given_up(cx)
+            && self.awaited_for_lost_commits(cx).is_empty()
+            && cx.now < self.wait.ended_at + EJECTION_AFTER_WAIT_MAX;
+        timed_out.contains(slot) && !self.replicas[slot].joined && self.next_seq > 1 && is_ejection_likely
     }
 
     /// Requests the renewal that this group needs after a wait, if any.
@@ -185,6 +206,7 @@ impl Group {
             (replica.health.is_given_up, replica.doubts.is_newer) = (true, false);
         }
         coverage::hit(Mark::WaitEnded);
+        self.wait.ended_at = cx.now;
         self.has_dropped_writes |= cause != WaitCause::DamagedBlocks;
         match cause {
             WaitCause::DamagedBlocks => self.retry_reads(cx),

@@ -302,6 +302,18 @@ fn corrupted_last_commit(planted: Planted) -> (World, usize) {
 }
 
 #[test]
+fn member_that_returns_just_after_the_timeout_keeps_its_write_until_it_is_ejected() {
+    let (mut world, h) = corrupted_last_commit(Planted::Nothing);
+    let newest = value(&world, B);
+    write(&mut world, h, 4, 1);
+    world.read(h, range(BLOCK, 1));
+    world.end_wait(h);
+    come_back(&mut world, h, B);
+    world.run_until("b is ejected", |world| !is_in_sync(world, B));
+    assert_eq!(value(&world, B), newest);
+}
+
+#[test]
 fn wait_for_merged_doubts_names_their_lowest_version() {
     let (mut world, h) = corrupted_last_commit(Planted::Nothing);
     world.abandon(h);

@@ -90,10 +90,14 @@ impl Group {
     }
 
     /// Returns true if every member has removed all index pages of deleted snapshots, and no device is about to become
-    /// a member (rule V15).
+    /// a member or may be needed for a lost block (rule V15).
     pub(crate) fn is_cleaned_up(&self, cx: &Context) -> bool {
         let is_tidy = |slot| cx.members[self.member_at(slot)].view_sync.is_cleaned_up();
-        self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
+        self.phase.is_serving()
+            && !self.awaits_renewal
+            && self.change.is_none()
+            && self.lost.is_empty()
+            && self.writers().iter().all(is_tidy)
     }
 
     /// Updates the group's per-snapshot state, such as the blocks that replicas lack, after snapshots in the previous

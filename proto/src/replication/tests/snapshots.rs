@@ -6,7 +6,8 @@ use super::stories::{attached, range};
 use super::world::snapshots::ORIGIN_VALUE;
 use super::world::{Faults, World};
 use super::{ReplicationLimits, sweep, usual};
-use crate::ids::{GroupIndex, Layer, Version};
+use crate::block::Content;
+use crate::ids::{ChunkIndex, GroupIndex, Layer, Version};
 use crate::message::{Message, Views};
 use crate::replication::{Operation, Pace};
 use crate::tasks::{Reply, Step};
@@ -331,8 +332,8 @@ fn device_without_sync_marks_gets_one_after_newest_snapshot_is_deleted() {
     assert_eq!(world.devices[0].whole.get(&GroupIndex(0)), Some(&cut));
 }
 
-#[test]
-fn dead_spans_are_closed_when_no_member_has_their_pages() {
+/// Returns a detached volume that was rolled back, and whose snapshots are all deleted.
+fn with_dead_span() -> World {
     let mut world = attached(usual());
     let kept = snapshot(&mut world);
     write(&mut world, 0);
@@ -344,6 +345,31 @@ fn dead_spans_are_closed_when_no_member_has_their_pages() {
         .roll_back(kept, Layer(2), Version::end_of(world.meta.generation))
         .unwrap();
     [kept, Layer(1)].into_iter().for_each(|snapshot| world.delete(snapshot));
+    world
+}
+
+#[test]
+fn dead_spans_stay_open_while_a_block_is_lost() {
+    let mut world = with_dead_span();
+    world.may_be_lost = true;
+    world.devices[1].is_lazy = true;
+    let h = attach(&mut world);
+    assert!(world.submit(h, range(1, 1), true));
+    wait(&mut world, 1000);
+    for device in &mut world.devices {
+        let held = device.blocks.get_mut(&(ChunkIndex(0), Layer(2), 1)).unwrap();
+        held.state.content = Content::Damaged;
+    }
+    world.read(h, range(1, 1));
+    wait(&mut world, 5000);
+    world.devices[1].is_lazy = false;
+    wait(&mut world, 10_000);
+    assert_eq!(world.meta.lineage.views.table.dead_spans(), 1);
+}
+
+#[test]
+fn dead_spans_are_closed_when_no_member_has_their_pages() {
+    let mut world = with_dead_span();
     world.devices[1].is_lazy = true;
     attach(&mut world);
     wait(&mut world, 5000);

@@ -198,6 +198,8 @@ impl Group {
 
     /// Stops relying on the member in `slot` for a write that it may have acknowledged and then lost (rule FD5).
     fn doubt_write(&mut self, cx: &mut Context, slot: Slot, doubt: &Doubt) {
+        // A device accepts no repair in a snapshot that it is told to have completely (rule T3).
+        self.replicas[slot].synced_through = Version::ZERO;
         let is_own = doubt.version.generation() == cx.holder.generation;
         let write = self.io.writes.get_mut(&doubt.version.seq().get());
         let open = write.filter(|write| is_own && !write.acknowledged);

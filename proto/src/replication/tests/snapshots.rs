@@ -65,6 +65,32 @@ fn snapshots_are_immutable_under_faults() {
 }
 
 #[test]
+fn member_with_a_write_in_doubt_is_not_told_that_it_has_the_snapshot() {
+    let mut world = attached(usual());
+    (0..2).for_each(|_| write(&mut world, 0));
+    world.pace(0, Pace::Paused);
+    world.close_head(None);
+    // The holder counts device 0 as complete, and its table never arrives there.
+    let is_mark = |message: &Message| matches!(message, Message::Views(it) if !it.synced_through.is_empty());
+    let _lost = world.catch(0, [0], is_mark);
+    world.crash(0);
+    world.devices[0].corrupt_last_write();
+    assert!(!world.devices[0].doubts.is_empty());
+    world.run_until("ready", |world| world.reply().is_some());
+    world.commit().unwrap();
+    world.task(Step::Refresh);
+    world.restart(0);
+    world.connect(0, 0);
+    let is_frozen = |world: &World| world.devices[0].whole.get(&GroupIndex(0)) > Some(&Version::ZERO);
+    wait(&mut world, 200);
+    assert!(!is_frozen(&world));
+    world.pace(0, Pace::Unlimited);
+    world.run_until("frozen", is_frozen);
+    let [own, other, _] = values(&world, Layer(0), 0);
+    assert_eq!(own, other);
+}
+
+#[test]
 fn volume_without_snapshots_sends_no_view_table() {
     let mut world = attached(usual());
     write(&mut world, 0);

@@ -254,7 +254,7 @@ impl Group {
             let has_doubts = doubts.is_reverted || !doubts.writes().is_empty();
             replica.joined && !replica.is_complete() && has_doubts && !doubts.needs_mark
         };
-        let has_other_copy = available != self.in_sync || !self.config.rescue.is_empty();
+        let has_other_copy = available != self.in_sync || self.may_need_rescue_set();
         if available.len() != 1 || !available.iter().all(is_in_doubt) || !has_other_copy || self.awaits_renewal {
             return;
         }
@@ -264,10 +264,16 @@ impl Group {
         }
     }
 
-    /// Returns the only in-sync member of a served group if it has lost acknowledged writes, and there is no rescue set
+    /// Returns true if a member may have returned to a state that is older than the rescue set (rule FD4). A write in
+    /// doubt is newer than that set, so a new attachment would give it up without a wait.
+    fn may_need_rescue_set(&self) -> bool {
+        !self.config.rescue.is_empty() && !self.reverted().is_empty()
+    }
+
+    /// Returns the only in-sync member of a served group if it has lost acknowledged writes that no rescue set can have
     /// (rule FD12). Empty once an operator has accepted the loss, because the renewal is due then.
     pub(super) fn only_member_with_loss(&self) -> SlotMask {
-        let is_only_copy = self.phase.is_serving() && self.in_sync.len() == 1 && self.config.rescue.is_empty();
+        let is_only_copy = self.phase.is_serving() && self.in_sync.len() == 1 && !self.may_need_rescue_set();
         if !is_only_copy || self.is_renewal_due || self.awaits_renewal {
             return SlotMask::NONE;
         }

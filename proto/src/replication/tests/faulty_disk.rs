@@ -590,6 +590,11 @@ fn read_of_a_damaged_block_fails_when_the_wait_is_ended() {
 
 /// Returns a world in which a is the only member, and has the blocks 0 to 7.
 fn single_replica() -> World {
+    single_replica_with(false)
+}
+
+/// Like [`single_replica`]. With `has_rescue_set`, b has been ejected and is down.
+fn single_replica_with(has_rescue_set: bool) -> World {
     let faults = Faults {
         damage: true,
         ..Faults::default()
@@ -597,6 +602,9 @@ fn single_replica() -> World {
     let mut world = World::new(1, faults, usual());
     (world.copies, world.meta.quorums.write_quorum) = (1, 1);
     for config in &mut world.meta.configs {
+        if has_rescue_set {
+            (config.rescue, config.stale) = (config.in_sync[..2].to_vec(), vec![config.in_sync[B]]);
+        }
         config.in_sync.truncate(1);
     }
     let h = world.attach();
@@ -639,6 +647,17 @@ fn only_member_that_has_lost_an_acknowledged_write_waits_for_an_operator() {
     assert_eq!(world.renewals, 0);
     world.end_wait(0);
     check_served_after_renewal(&mut world);
+}
+
+#[test]
+fn rescue_set_does_not_end_the_wait_for_a_write_that_only_the_last_member_had() {
+    let mut world = single_replica_with(true);
+    write(&mut world, 0, BLOCK, 1);
+    world.crash(A);
+    world.devices[A].corrupt_last_write();
+    come_back(&mut world, 0, A);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    assert!(world.run_until_wait(0).is_loss_of_only_member());
 }
 
 #[test]

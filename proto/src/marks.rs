@@ -39,6 +39,9 @@ pub struct Mark {
     /// In a query: the digest of another replica known to hold the snapshot completely; if the two are equal, the
     /// queried replica holds it completely too.
     pub digest: Option<Digest>,
+    /// In a query: the joining replica has frozen writes that its group has given up since. No copy can change them, so
+    /// the replica must start empty at its next join.
+    pub is_obsolete: bool,
 }
 
 /// Computes a digest of which write each block of a replica comes from, so that replicas can be compared without

@@ -242,10 +242,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Err(failed) = self.check_join(join) {
             return self.respond(request, Message::Failed(failed));
         }
-        // An ejected member that has lost part of its index cannot be compared, so it restarts empty. This is safe
-        // because a later configuration lists it as joining, so nothing relies on its data.
+        // An ejected member that has lost part of its index cannot be compared, so it restarts empty. So does one
+        // whose frozen snapshots are obsolete. A later configuration lists it as joining, so no quorum relies on it.
         let spoilt = held.filter(|_| join.role == ReplicaRole::Joining && order.is_gt());
-        let spoilt = spoilt.filter(|_| !underway && self.store.is_index_lost(group));
+        let spoilt = spoilt.filter(|_| !underway && (self.store.is_index_lost(group) || self.walks.is_obsolete(group)));
         if let Some(Membership { epoch, .. }) = spoilt {
             self.submit(None, Task::Drop, None, StoreRequest::DropReplica { group, epoch });
         }

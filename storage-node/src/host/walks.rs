@@ -24,6 +24,8 @@ pub(super) struct Walks {
     /// For each replica whose index was found damaged while its digest was being computed, the time of that finding.
     /// The metadata leader must not wait for the digest of such a replica.
     damaged: BTreeMap<GroupId, Time>,
+    /// The joining replicas that the leader has called obsolete, each with the time of that query.
+    obsolete: BTreeMap<GroupId, Time>,
 }
 
 struct WalkState {
@@ -48,6 +50,11 @@ enum WalkStage {
 }
 
 impl Walks {
+    /// Whether the replica of `group` must start empty at its next join. See [`Mark::is_obsolete`].
+    pub(super) fn is_obsolete(&self, group: GroupId) -> bool {
+        self.obsolete.contains_key(&group)
+    }
+
     /// Returns the write sequence number up to which the replica of `group` has been verified as complete by comparing
     /// digests, counting only results that are still being persisted. Zero if there is none.
     pub(super) fn marking(&self, group: GroupId) -> Version {
@@ -67,6 +74,7 @@ impl Walks {
             }
             StoreRequest::DropReplica { group, .. } => {
                 self.damaged.remove(group);
+                self.obsolete.remove(group);
                 (group, None)
             }
             _ => return,
@@ -87,8 +95,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .open
             .retain(|_, it| it.stage != WalkStage::Listed || (!it.is_invalid && now < it.requested_at + WALK_KEPT));
         self.walks.damaged.retain(|_, found| now < *found + WALK_KEPT);
+        self.walks.obsolete.retain(|_, told| now < *told + WALK_KEPT);
         let respond = |query: &Mark| {
             let group = query.group;
+            // A replica that has started empty since the leader's decision has frozen nothing.
+            if query.is_obsolete && self.frozen_cut(group) > Version::ZERO {
+                self.walks.obsolete.insert(group, now);
+            }
             let digest = query
                 .range
                 .and_then(|walk| self.poll_walk(group, walk))
@@ -100,6 +113,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Mark {
                 frozen: if is_lost { Version::ZERO } else { self.frozen_cut(group) },
                 digest,
+                is_obsolete: false,
                 ..*query
             }
         };

@@ -208,6 +208,7 @@ fn false_heartbeat(rng: &mut Rng, state: &State, heartbeat: &mut HeartbeatReques
         range: None,
         frozen: Version::ZERO,
         digest: None,
+        is_obsolete: false,
     });
     let frozen = *rng.pick(&[Version::ZERO, Version::MAX]);
     let marks = requested.chain(unrequested).map(|mark| {

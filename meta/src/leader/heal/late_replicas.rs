@@ -90,7 +90,7 @@ impl Observations {
     ///
     /// Ignores damage in the leftover replica on `device` itself. That is no reason to keep the replica, and is never
     /// repaired there.
-    fn is_damage_reported(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
+    pub(super) fn is_damage_reported(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
         let members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
         let node_of = |device: &DeviceId| state.devices().get(device).map(|known| known.node);

@@ -57,6 +57,8 @@ struct MarkQuery {
     /// its heartbeats, which carry the response, more often.
     is_awaited: bool,
     expected: Option<Digest>,
+    /// Whether the replica must start empty. See [`Mark::is_obsolete`].
+    is_obsolete: bool,
     response: Option<Mark>,
 }
 
@@ -304,11 +306,20 @@ impl Observations {
                 .filter(|response| response.frozen >= walk.cut)
                 .filter_map(|response| response.digest),
         );
+        // A replica that may have the only good copy of a block is worth more than its admission.
+        let may_be_obsolete = own > Version::ZERO
+            && own.generation() <= history.rewritten
+            && !self.is_damage_reported(state, id, &joiner);
         let query = self.marks.query((joiner, id, Some(walk)), now);
         let response = query.response?;
         query.expected = Some(response.digest?).filter(|digest| digests.contains(digest));
         let differs = query.expected.is_none() && !digests.is_empty() && now >= query.progress_at + WANTED;
-        if differs && !std::mem::replace(&mut admission.is_logged, true) {
+        query.is_obsolete = differs && may_be_obsolete;
+        let is_news = differs && !std::mem::replace(&mut admission.is_logged, true);
+        if is_news && may_be_obsolete {
+            tracing::info!(group = %id, device = %joiner, "the snapshots on a returning replica have writes that the \
+                 volume has given up: refilling it from the other replicas");
+        } else if is_news {
             let client = state.volumes()[&id.volume]
                 .holder
                 .as_ref()
@@ -373,6 +384,7 @@ impl Observations {
                     range: walk,
                     frozen: Version::ZERO,
                     digest: query.expected,
+                    is_obsolete: std::mem::take(&mut query.is_obsolete),
                 },
             ));
         }

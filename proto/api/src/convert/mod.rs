@@ -117,6 +117,7 @@ impl internal::Mark {
             cut: mark.range.map_or(0, |walk| walk.cut.to_bits()),
             frozen: mark.frozen.to_bits(),
             digest: mark.digest.map(Vec::from).unwrap_or_default(),
+            obsolete: mark.is_obsolete,
         }
     }
 
@@ -133,6 +134,7 @@ impl internal::Mark {
             range: (self.cut > 0).then_some(DigestRange { above, cut }),
             frozen,
             digest: self.digest[..].try_into().ok(),
+            is_obsolete: self.obsolete,
         };
         Some((self.device.as_ref()?.try_into().ok()?, mark))
     }

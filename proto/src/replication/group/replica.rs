@@ -89,6 +89,8 @@ pub(super) struct Replica {
     pub(super) may_hold_lost_blocks: bool,
     /// Blocks of which the resync has found a version of an earlier generation that is higher than the group's.
     pub(super) higher_blocks: DirtyMap,
+    /// True if some of `higher_blocks` are in a snapshot. The device ignores copies into one that it has frozen.
+    pub(super) has_higher_snapshot: bool,
     /// The first few of `higher_blocks` that are lost, so that this replica keeps its version (rule FD7).
     pub(super) higher_lost_blocks: Vec<BlockRange>,
     /// True if this member has timed out on a request to list or read blocks that are to be copied to another member.
@@ -177,6 +179,7 @@ impl Replica {
             damaged: DamagedBlocks::default(),
             may_hold_lost_blocks: false,
             higher_blocks: DirtyMap::new(limits.dirty_runs_max),
+            has_higher_snapshot: false,
             higher_lost_blocks: Vec::new(),
             unresponsive: false,
             corrupt_reads: 0,

@@ -124,6 +124,13 @@ impl Group {
             replica.dirty.move_layers(heir);
             replica.damaged.keep_views(&table);
             replica.holes_scanned = None;
+            // Meta can no longer compare the digest of a deleted snapshot, which would reveal an ignored copy (rule T3).
+            if std::mem::take(&mut replica.has_higher_snapshot)
+                && replica.role == Role::Joining
+                && !replica.doubts.is_newer
+            {
+                replica.distrust();
+            }
             if let Some(compare) = &mut replica.compare {
                 compare.repeat_chunk(self.next_job, replica.compared);
                 self.next_job += 1;

@@ -338,6 +338,33 @@ fn a_signed_table_serves_neither_a_later_holder_nor_after_a_later_revision() {
 }
 
 #[test]
+fn obsolete_replica_starts_empty_at_its_next_join() {
+    for is_obsolete in [false, true] {
+        let mut world = World::new();
+        let conn = world.take(1);
+        assert_eq!(world.outcome(conn, views_with(1, 1, cut())), "Viewed");
+        let query = Mark {
+            group: holder(1).group(GroupIndex(0)),
+            range: None,
+            frozen: Version::ZERO,
+            digest: None,
+            is_obsolete,
+        };
+        assert_eq!(world.host.marks(world.now, &[query])[0].frozen, cut());
+        let mut config = *config_of(2);
+        config.joining = std::mem::take(&mut config.in_sync);
+        let join = cairn_proto::message::Join {
+            role: cairn_proto::message::ReplicaRole::Joining,
+            config: signed(VOLUME, config),
+            ..join_of(1)
+        };
+        world.send(conn, Message::Join(join));
+        world.store_ends();
+        assert!(matches!(world.answer(conn), Some((Message::Joined(it), _)) if it.created == is_obsolete));
+    }
+}
+
+#[test]
 fn replica_freezes_itself_only_on_an_up_to_date_digest() {
     let mut world = World::new();
     let conn = world.take(1);
@@ -351,6 +378,7 @@ fn replica_freezes_itself_only_on_an_up_to_date_digest() {
             }),
             frozen: Version::ZERO,
             digest,
+            is_obsolete: false,
         };
         let answer = world.host.marks(world.now, &[question])[0];
         world.pass(1000);

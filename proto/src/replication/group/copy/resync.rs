@@ -160,6 +160,7 @@ impl Group {
             && !cx.has_bug(Planted::ResyncByHighest);
         if is_higher {
             replica.higher_blocks.insert(layer, range);
+            replica.has_higher_snapshot |= layer != cx.head();
             if is_lost {
                 replica.note_higher_lost(range);
             }

@@ -1,9 +1,13 @@
-//! Block checksums: CRC-32 over volume id, block number and content, so that a reader also detects intact content at
-//! the wrong location.
+//! Block checksums: a hash of volume id, block number and content, so that a reader also detects intact content at the
+//! wrong location.
+//!
+//! The hash is no CRC, because a CRC is linear. All blocks that end with their own CRC, like the checkpoints of F2FS,
+//! would have the same checksum, so an old one would pass for the write that a disk has lost.
 
 use std::sync::LazyLock;
 
 use smallvec::SmallVec;
+use twox_hash::XxHash3_64;
 
 use crate::ids::VolumeId;
 use crate::limits::BLOCK_BYTES;
@@ -13,14 +17,14 @@ use crate::units::BlockRange;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ChecksumAlgorithm {
-    /// CRC-32 (IEEE 802.3, reflected, polynomial 0xEDB88320) over volume id, block number, content.
-    Crc32 = 1,
+    /// XXH3, as [`block_checksum`] computes it.
+    Xxh3 = 2,
 }
 
 impl ChecksumAlgorithm {
     /// Returns the algorithm with id `number`, or `None` if this version does not know it.
     pub fn from_u8(number: u8) -> Option<ChecksumAlgorithm> {
-        (number == 1).then_some(ChecksumAlgorithm::Crc32)
+        (number == 2).then_some(ChecksumAlgorithm::Xxh3)
     }
 }
 
@@ -39,16 +43,27 @@ pub fn crc32() -> crc32fast::Hasher {
     EMPTY.clone()
 }
 
+/// The part of a block's checksum that depends only on its content.
+#[derive(Clone, Copy, Debug)]
+pub struct ContentHash(u64);
+
+impl ContentHash {
+    /// Hashes `content`. Panics unless it is exactly one block.
+    pub fn of(content: &[u8]) -> ContentHash {
+        assert_eq!(content.len(), BLOCK_BYTES, "a checksum is of one block");
+        ContentHash(XxHash3_64::oneshot(content))
+    }
+
+    /// Returns the checksum of this content as block number `volume_block` of `volume`.
+    pub fn at(self, volume: VolumeId, volume_block: u64) -> Checksum {
+        let fields = [volume.0, volume_block, self.0].map(u64::to_le_bytes);
+        Checksum(XxHash3_64::oneshot(fields.as_flattened()) as u32)
+    }
+}
+
 /// Computes the checksum of block number `volume_block` of `volume`. Panics unless `content` is exactly one block.
 pub fn block_checksum(volume: VolumeId, volume_block: u64, content: &[u8]) -> Checksum {
-    assert_eq!(content.len(), BLOCK_BYTES, "a checksum is of one block");
-    let mut hasher = crc32();
-    let mut place = [0; 16];
-    place[..8].copy_from_slice(&volume.0.to_le_bytes());
-    place[8..].copy_from_slice(&volume_block.to_le_bytes());
-    hasher.update(&place);
-    hasher.update(content);
-    Checksum(hasher.finalize())
+    ContentHash::of(content).at(volume, volume_block)
 }
 
 /// Computes the checksum of each block of `range`, in order.
@@ -71,6 +86,16 @@ pub fn element_hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blocks_that_end_with_their_own_crc_have_different_checksums() {
+        let [old, new] = [1, 2].map(|fill| {
+            let mut block = vec![fill; BLOCK_BYTES - 4];
+            block.extend(crc32fast::hash(&block).to_le_bytes());
+            block_checksum(VolumeId(1), 5, &block)
+        });
+        assert_ne!(old, new);
+    }
 
     #[test]
     fn checksum_depends_on_block_location() {

@@ -90,7 +90,7 @@ impl Meta {
                 change: None,
             },
             layer: Layer(0),
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
             kind: Default::default(),
             turn: Default::default(),
             guest: None,

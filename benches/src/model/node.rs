@@ -67,7 +67,7 @@ fn format(device: &mut Device, now: &mut Nanos, id: DeviceId) -> anyhow::Result<
         device: id.uuid,
         incarnation: id.incarnation,
         program_level: cairn_proto::level::FEATURE_LEVEL,
-        checksum: ChecksumAlgorithm::Crc32,
+        checksum: ChecksumAlgorithm::Xxh3,
     };
     let mut formatter = Store::format(params, device.geometry())?;
     loop {

@@ -90,7 +90,7 @@ impl Cluster {
                 change: None,
             },
             layer: Layer(0),
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
             kind: Default::default(),
             turn: Default::default(),
             guest: None,
@@ -241,7 +241,7 @@ impl Node {
             device: device.uuid,
             incarnation: device.incarnation,
             program_level: cairn_proto::level::FEATURE_LEVEL,
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
         };
         // Leave room for overwrites, which allocate before the old blocks are freed.
         let (disk, store) = open_on_null_device(blocks * 4 + (1 << 16), limits, params)?;

@@ -43,7 +43,7 @@ pub fn format_params() -> FormatParams {
         device: DeviceUuid([2; 16]),
         incarnation: Incarnation(1),
         program_level: cairn_proto::level::FEATURE_LEVEL,
-        checksum: ChecksumAlgorithm::Crc32,
+        checksum: ChecksumAlgorithm::Xxh3,
     }
 }
 

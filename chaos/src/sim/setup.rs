@@ -238,7 +238,7 @@ impl Setup {
             device: device.uuid,
             incarnation: device.incarnation,
             program_level: cairn_proto::level::FEATURE_LEVEL,
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
         };
         let mut formatter = Store::format(params, disk.device.geometry()).expect("the length is allowed");
         loop {

@@ -118,7 +118,7 @@ fn description() -> VolumeDescription {
             change: None,
         },
         layer: Layer(0),
-        checksum: ChecksumAlgorithm::Crc32,
+        checksum: ChecksumAlgorithm::Xxh3,
         kind: Default::default(),
         turn: Default::default(),
         guest: None,

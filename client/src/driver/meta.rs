@@ -971,7 +971,7 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
             None => Encryption::None,
         },
         checksum: match volume.checksum_algorithm {
-            1 => ChecksumAlgorithm::Crc32,
+            2 => ChecksumAlgorithm::Xxh3,
             _ => return Err(malformed("checksum algorithm")),
         },
     })

@@ -227,7 +227,7 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
             change: None,
         },
         layer: Layer(0),
-        checksum: ChecksumAlgorithm::Crc32,
+        checksum: ChecksumAlgorithm::Xxh3,
         kind: Default::default(),
         turn: Default::default(),
         guest: None,

@@ -258,7 +258,7 @@ samples! {
         version: Version::sample(seed, facts),
     };
     [] Layout => |_, _| Layout::fixed(3);
-    [] ChecksumAlgorithm => |_, _| ChecksumAlgorithm::Crc32;
+    [] ChecksumAlgorithm => |_, _| ChecksumAlgorithm::Xxh3;
     // The golden samples of the protocol messages cover these types in full.
     [] ViewTable => |_, _| ViewTable::first().clone();
     [] StampedTable => |_, _| StampedTable::default();

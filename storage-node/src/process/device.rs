@@ -395,7 +395,7 @@ fn new_format_params(cluster: ClusterId) -> Result<FormatParams, NodeError> {
         device: DeviceUuid(random()?),
         incarnation: Incarnation(u64::from_le_bytes(random()?).max(1)),
         program_level: cairn_api::program_level(),
-        checksum: ChecksumAlgorithm::Crc32,
+        checksum: ChecksumAlgorithm::Xxh3,
     })
 }
 

@@ -114,7 +114,7 @@ impl FormatPlan {
             device,
             incarnation,
             program_level: cairn_api::program_level(),
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
         };
         let path = self.path;
         let formatted = driver::format(self.device, params).map_err(|error| match error {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::checksum::{Checksum, Checksums, block_checksum};
+use cairn_proto::checksum::{Checksums, ContentHash};
 use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, Layer, Seq, Version, VolumeId};
 use cairn_proto::layout::Layout;
@@ -72,26 +72,21 @@ pub fn fill(path: &Path, fillings: &[Filling]) -> io::Result<u64> {
     filler.finish()
 }
 
-/// Computes the checksums of all-zero blocks quickly. CRC-32 is affine, `c(a ^ b) = c(a) ^ c(b) ^ c(0)`, so one CRC
-/// computation serves a whole write.
+/// Computes the checksums of all-zero blocks quickly, because it hashes their content only once.
 struct ZeroChecksums {
     volume: VolumeId,
-    /// `c(i) ^ c(0)` for each block of a write.
-    offsets: Vec<u32>,
+    zeroes: ContentHash,
 }
 
 impl ZeroChecksums {
     fn new(volume: VolumeId) -> ZeroChecksums {
-        let of = |block| block_checksum(volume, block, &[0; BLOCK_BYTES]).0;
-        let offsets = (0..WRITE_BLOCKS.into()).map(|block| of(block) ^ of(0)).collect();
-        ZeroChecksums { volume, offsets }
+        let zeroes = ContentHash::of(&[0; BLOCK_BYTES]);
+        ZeroChecksums { volume, zeroes }
     }
 
     fn of_write(&self, first_block: u64) -> Checksums {
-        assert_eq!(first_block % u64::from(WRITE_BLOCKS), 0, "adding must equal XOR");
-        let first = block_checksum(self.volume, first_block, &[0; BLOCK_BYTES]).0;
-        let checksums: Vec<Checksum> = self.offsets.iter().map(|offset| Checksum(first ^ offset)).collect();
-        checksums.into()
+        let blocks = first_block..first_block + u64::from(WRITE_BLOCKS);
+        blocks.map(|block| self.zeroes.at(self.volume, block)).collect()
     }
 }
 

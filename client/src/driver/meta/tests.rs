@@ -18,7 +18,7 @@ fn volume() -> admin::Volume {
         group_bytes: 1 << 30,
         replicas: 3,
         write_quorum: 2,
-        checksum_algorithm: 1,
+        checksum_algorithm: 2,
         layer: 4,
         ..admin::Volume::default()
     }
@@ -48,7 +48,7 @@ fn volume_description_is_converted_and_invalid_one_is_rejected() {
         |volume| volume.group_bytes = 0,
         |volume| volume.replicas = 300,
         |volume| volume.write_quorum = 0,
-        |volume| volume.checksum_algorithm = 2,
+        |volume| volume.checksum_algorithm = 1,
     ];
     for change in bad {
         let mut volume = volume();

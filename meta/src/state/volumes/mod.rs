@@ -190,7 +190,7 @@ impl State {
                 own: limits,
                 ..VolumeQos::default()
             },
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
             key,
             spread,
             profile,

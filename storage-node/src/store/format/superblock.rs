@@ -209,7 +209,7 @@ impl Superblock {
         }
         let copy = reader.u8()?;
         let algorithm = reader.u8()?;
-        let checksum = ChecksumAlgorithm::from_u8(algorithm).ok_or(SuperblockError::Checksum(algorithm))?;
+        let checksum = ChecksumAlgorithm::from_u8(algorithm);
         reader.u32()?;
         let cluster = ClusterId(reader.array()?);
         let device = DeviceId {
@@ -238,7 +238,7 @@ impl Superblock {
             identity: Identity {
                 cluster,
                 device,
-                checksum,
+                checksum: checksum.unwrap_or(ChecksumAlgorithm::Xxh3),
                 blocks,
                 iops,
             },
@@ -248,6 +248,10 @@ impl Superblock {
             ro_compat,
             incompat,
         };
+        // A device of a development build is refused for its level, with a message that says so.
+        if checksum.is_none() && superblock.level() >= Level::FIRST {
+            return Err(SuperblockError::Checksum(algorithm));
+        }
         if superblock.level() <= Level::TEST_ONLY {
             check_places(&mut reader, blocks)?;
         }
@@ -508,7 +512,7 @@ mod tests {
                     uuid: DeviceUuid([2; 16]),
                     incarnation: Incarnation(3),
                 },
-                checksum: ChecksumAlgorithm::Crc32,
+                checksum: ChecksumAlgorithm::Xxh3,
                 blocks: BLOCKS,
             },
             copy,

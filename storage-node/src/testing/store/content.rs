@@ -84,7 +84,7 @@ pub fn params() -> FormatParams {
         device: DeviceUuid([2; 16]),
         incarnation: Incarnation(3),
         program_level: cairn_proto::level::FEATURE_LEVEL,
-        checksum: ChecksumAlgorithm::Crc32,
+        checksum: ChecksumAlgorithm::Xxh3,
     }
 }
 

@@ -2,11 +2,12 @@
 //! and keeps only metadata. All data is zeroes, so every block reads back with a valid checksum.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use cairn_proto::block::Content;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::checksum::{Checksum, block_checksum};
+use cairn_proto::checksum::{Checksum, ContentHash};
 use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
@@ -153,11 +154,8 @@ impl DenseStore {
             epoch: Epoch(1),
             config: Default::default(),
         });
-        // CRCs are linear, so in every write the checksums differ from the first block's by the same XOR offsets.
-        let offsets: Vec<u32> = (0..FILL_BLOCKS.into()).map(|i| checksum(i) ^ checksum(0)).collect();
         for block in (0..blocks).step_by(FILL_BLOCKS as usize) {
-            let first = checksum(block);
-            dense.write(block, offsets.iter().map(|offset| Checksum(first ^ offset)).collect());
+            dense.write(block, (block..block + u64::from(FILL_BLOCKS)).map(checksum).collect());
             while dense.in_flight >= 8 {
                 dense.turn();
             }
@@ -185,7 +183,7 @@ impl DenseStore {
                 self.turn();
             }
             let block = self.prng.below(self.blocks);
-            self.write(block, vec![Checksum(checksum(block))]);
+            self.write(block, vec![checksum(block)]);
         }
     }
 
@@ -323,8 +321,9 @@ pub fn scaled_limits(scale: usize, memory: usize) -> StoreLimits {
     }
 }
 
-fn checksum(block: u64) -> u32 {
-    block_checksum(GROUP.volume, block, &[0; BLOCK_BYTES]).0
+fn checksum(block: u64) -> Checksum {
+    static ZEROES: LazyLock<ContentHash> = LazyLock::new(|| ContentHash::of(&[0; BLOCK_BYTES]));
+    ZEROES.at(GROUP.volume, block)
 }
 
 fn range_at(block: u64, count: u32) -> BlockRange {

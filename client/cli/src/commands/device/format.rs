@@ -303,7 +303,7 @@ mod tests {
                 uuid: DeviceUuid([2; 16]),
                 incarnation: Incarnation(3),
             },
-            checksum: ChecksumAlgorithm::Crc32,
+            checksum: ChecksumAlgorithm::Xxh3,
             blocks: 4096,
         })
     }

@@ -109,6 +109,10 @@ pub const BALANCE_REPLICAS_MAX: usize = 32;
 pub const BALANCE_SOURCES_MAX: usize = 4;
 /// Time for which a device must have been up before it takes part in balancing.
 pub const BALANCE_STEADY_MS: u64 = 10_000;
+/// Time without a balancing move of data after which no further one is expected.
+pub const BALANCE_SETTLE_MS: u64 = 5000;
+/// Time for which a group that balancing has moved gives way to the moves of data, before it moves again (rule L5).
+pub const BALANCE_MOVE_REMEMBERED_MS: u64 = 600_000;
 /// Time for which balancing expects a moved replica to become as compressed as it was on its old device.
 pub const MOVED_SAVING_MS: u64 = 3_600_000;
 /// Number of devices whose fill levels balancing compares per second. A large cluster therefore pauses longer between

@@ -28,8 +28,8 @@ use super::decide::{AvailabilityMap, reachable_replicas};
 use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
 use crate::limits::{
-    BALANCE_DEVICES_PER_SECOND, BALANCE_EMPTY_MOVES, BALANCE_MOVES, BALANCE_MOVES_PER_DEVICE, BALANCE_STEADY_MS,
-    SPARE_SEARCHES_MAX,
+    BALANCE_DEVICES_PER_SECOND, BALANCE_EMPTY_MOVES, BALANCE_MOVE_REMEMBERED_MS, BALANCE_MOVES,
+    BALANCE_MOVES_PER_DEVICE, BALANCE_SETTLE_MS, BALANCE_STEADY_MS, SPARE_SEARCHES_MAX,
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember, ReplicaCommand};
 use crate::state::model::{MovePurpose, State};
@@ -47,6 +47,10 @@ pub(crate) struct Balancer {
     relief: BTreeMap<DeviceId, room::Relief>,
     /// Number of devices in the cluster when `relief` was last updated. A new device invalidates those results.
     assessed_devices: usize,
+    /// The groups in which balancing has begun a move within `BALANCE_MOVE_REMEMBERED_MS`, with the time of the last.
+    moved: BTreeMap<GroupId, Time>,
+    /// Time until which further moves of data are likely, because one has just been in progress.
+    unsettled_until: Time,
     /// Time at which the devices' fill levels are next compared.
     due: Time,
     rounds: usize,
@@ -124,6 +128,8 @@ struct Round<'a> {
     /// Groups for which a replica move or replacement has already been chosen in this balancing round, and which must
     /// not get a second one.
     changing: BTreeSet<GroupId>,
+    /// The groups that have moved recently, if data is moving too. See [`Round::awaits_other_moves`].
+    moved: Option<&'a BTreeMap<GroupId, Time>>,
 }
 
 /// Returns the commands for the balancing moves to start now. `healing` has the commands already chosen in this round,
@@ -139,8 +145,10 @@ pub(super) fn balance(
         return Vec::new();
     }
     let mut memory = std::mem::take(&mut view.balancing);
+    let mut moved = std::mem::take(&mut memory.moved);
     let mut round = Round {
         state,
+        moved: (now < memory.unsettled_until).then_some(&moved),
         observations: view,
         availability: standings,
         now,
@@ -174,8 +182,17 @@ pub(super) fn balance(
         memory.misplaced.advance(&mut round);
     }
     let begun = std::mem::take(&mut round.begun);
+    if round.traffic.moves.len() > round.traffic.empty_moves {
+        memory.unsettled_until = now.max(memory.due) + Duration::from_millis(BALANCE_SETTLE_MS);
+    }
     drop(round);
-    view.balancing = memory;
+    moved.retain(|_, at| now < *at + Duration::from_millis(BALANCE_MOVE_REMEMBERED_MS));
+    let group_of = |it: &MoveMember| GroupId {
+        volume: it.volume,
+        index: it.index,
+    };
+    moved.extend(begun.iter().map(|it| (group_of(it), now)));
+    view.balancing = Balancer { moved, ..memory };
     for &MoveMember {
         volume,
         index,
@@ -212,6 +229,12 @@ impl<'a> Round<'a> {
         let served = self.observations.served_for(device, self.now);
         served.is_some_and(|served| served >= Duration::from_millis(BALANCE_STEADY_MS))
             && !self.state.is_in_maintenance(device)
+    }
+
+    /// Whether group `id` must not move again for the sake of unwritten space, until the moves of data have ended. Each
+    /// of them shifts unwritten space too, so an empty replica would go to and fro as their counterweight (rule L5).
+    fn awaits_other_moves(&self, id: GroupId) -> bool {
+        self.moved.is_some_and(|moved| moved.contains_key(&id))
     }
 
     /// Whether group `id` is healthy enough for balancing to move its replica off device `from`. All other replicas

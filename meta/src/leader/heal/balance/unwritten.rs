@@ -198,7 +198,8 @@ fn best_move<'a>(round: &Round<'a>, from: &Load<'a>, loads: &[Load<'a>]) -> Opti
     let source = from.member.id;
     let replicas = round.state.groups_on(&source).iter();
     let replicas = replicas.filter_map(|id| Replica::of(round, *id, &source));
-    let replicas = Vec::from_iter(replicas.filter(|it| it.is_nearly_empty() && !round.changing.contains(&it.id)));
+    let is_free = |id: GroupId| !round.changing.contains(&id) && !round.awaits_other_moves(id);
+    let replicas = Vec::from_iter(replicas.filter(|it| it.is_nearly_empty() && is_free(it.id)));
     let offers = sample(replicas.into_iter(), BALANCE_REPLICAS_MAX, round.number)
         .filter(|it| round.state.groups()[&it.id].in_sync.contains(&source) && round.may_move(it.id, &source))
         .map(|it| (it, vacancy_for_space(round, it.id, &source).of_size(Some(it.used))));

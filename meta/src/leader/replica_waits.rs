@@ -87,6 +87,7 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
     };
     let accept = format!("`cairn volume adopt {volume} --accept-loss`");
     let is_up = |device| cluster.leader.observations().is_served(device, cluster.now);
+    let is_in_sync = |device| state.groups()[&id].in_sync.contains(device);
     let has_own_export = state.runs_own_exports(&state.volumes()[&id.volume].tenant);
     let remedy = match wait.cause {
         WaitCause::UndecidedWrites if has_own_export && wait.awaited.iter().any(is_up) => format!(
@@ -101,6 +102,10 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
         WaitCause::LostCommits if wait.is_loss_of_only_member() => {
             format!("To continue with older data, run {accept}. Then check the guest's data, or restore a backup")
         }
+        WaitCause::LostCommits if !wait.awaited.iter().any(is_in_sync) => format!(
+            "That replica was already out of sync, so it can't be put back into service. Copy its disk if you need \
+             it. To continue with older data, run {accept}"
+        ),
         WaitCause::LostCommits => format!("Bring the device back online. If it is permanently lost, run {accept}"),
         WaitCause::NewerReplica => {
             format!("Check the guest's data, and copy that disk if you need it. Then run {accept}")

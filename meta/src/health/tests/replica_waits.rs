@@ -297,6 +297,24 @@ fn blocked_reader_of_a_damaged_origin_is_told_the_device_that_is_down() {
 }
 
 #[test]
+fn wait_for_an_ejected_device_does_not_promise_that_its_return_ends_it() {
+    let (mut rig, holder) = with_holder();
+    for is_ejected in [false, true] {
+        if is_ejected {
+            assert_eq!(rig.fixture.configure(1, 1, &[2, 3], &[]), Ok(None));
+        }
+        report(&mut rig, &holder, &wait(WaitCause::LostCommits));
+        let waits = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
+        assert_eq!(
+            waits[0].remedy.contains("back online"),
+            !is_ejected,
+            "{}",
+            waits[0].remedy
+        );
+    }
+}
+
+#[test]
 fn accepting_a_loss_ends_only_the_wait_that_was_shown() {
     let (mut rig, holder) = with_holder();
     let first = wait(WaitCause::LostCommits);

@@ -27,7 +27,7 @@ use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
-use super::swarm::Feature;
+use super::swarm::{Feature, Scenario};
 use super::world::World;
 use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
 
@@ -80,10 +80,29 @@ impl BadDisk {
 }
 
 impl Options {
-    /// Whether the seed has a faulty disk beside its scenario.
+    /// Whether the seed has a faulty disk whose node may restart. The limits of this module then apply to its faults.
     pub(super) fn has_bad_disk(&self) -> bool {
         let features = [Feature::CorruptData, Feature::CorruptStore, Feature::RevertedDisk];
-        features.iter().any(|it| self.draw.has(*it))
+        features.iter().any(|it| self.draw.has(*it)) || self.restarts_corrupting_node()
+    }
+
+    /// Whether the seed runs the scenario `corruption` with a feature that restarts nodes.
+    fn restarts_corrupting_node(&self) -> bool {
+        use Feature::{FullDevices, Outages, Recovery, Twins, Upgrade};
+        let features = [Recovery, Outages, FullDevices, Twins, Upgrade];
+        self.draw.scenario == Scenario::Corruption && features.iter().any(|it| self.draw.has(*it))
+    }
+
+    /// Lets each write of the scenario `corruption` keep an intact copy through the restarts of nodes.
+    pub(super) fn prepare_for_restarts(&mut self) {
+        if !self.restarts_corrupting_node() {
+            return;
+        }
+        self.use_bad_disk(&[]);
+        // Only these features keep a sound node away for long.
+        if self.draw.has(Feature::Recovery) || self.draw.has(Feature::Outages) {
+            self.rebuild_after = REBUILD_AFTER;
+        }
     }
 
     /// Lets the disk corrupt blocks in some of the possible ways.

@@ -199,6 +199,9 @@ impl World {
         let (Some(groups), Some((_, state))) = (self.newest_groups(), state) else {
             return false;
         };
+        if !self.can_recovery_bear(state, without, nodes) {
+            return false;
+        }
         groups.iter().all(|(id, group)| {
             let Some(volume) = self.volumes.iter().find(|known| known.created.id == id.volume) else {
                 return false;
@@ -231,6 +234,26 @@ impl World {
             let can_go_on =
                 left.len() >= quorum || (left.len() + 1 == replicas && self.has_place(state, without, &left));
             on.len() == replicas && group.in_sync.len() == on.len() && group.joining.is_empty() && can_go_on
+        })
+    }
+
+    /// Like [`can_lose`](Self::can_lose), for the groups that a recovery has not brought back into `state` yet. They
+    /// are judged by their last configuration.
+    fn can_recovery_bear(&self, state: &State, without: &[u8], nodes: &[u8]) -> bool {
+        let mut groups = self.recoveries.seen.last_configurations();
+        groups.retain(|id, _| !state.groups().contains_key(id));
+        groups.iter().all(|(id, in_sync)| {
+            let Some(known) = self.volumes.iter().find(|known| known.created.id == id.volume) else {
+                return false;
+            };
+            let volume = &known.created.volume;
+            let quorum = self.changes.highest_quorum(id.volume).unwrap_or(volume.write_quorum);
+            let on = in_sync.iter().filter_map(|member| self.setup.node_of(member));
+            let on = Vec::from_iter(on.filter(|node| !self.losses.holds(Process::Node(*node))));
+            let left = Vec::from_iter(on.iter().copied().filter(|node| !nodes.contains(node)));
+            let can_go_on =
+                left.len() >= quorum.into() || (left.len() + 1 == on.len() && self.has_place(state, without, &left));
+            on.len() == in_sync.len() && on.len() >= volume.replicas.max(quorum).into() && can_go_on
         })
     }
 

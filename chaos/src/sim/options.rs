@@ -233,6 +233,7 @@ impl Options {
         for feature in options.draw.features.clone() {
             options.use_feature(feature);
         }
+        options.prepare_for_restarts();
         for kind in FaultKind::ALL {
             if options.draw.excludes(Part::Fault(kind)) {
                 options.faults.weights[kind as usize] = 0;

@@ -13,7 +13,7 @@ use super::guest::Plan;
 use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
-use super::swarm::Feature;
+use super::swarm::{Feature, Scenario};
 use super::world::World;
 use crate::checker::history::OpKind;
 
@@ -174,7 +174,9 @@ impl World {
 
     fn fail_disk_with_power(&mut self) {
         let has = |feature| self.options.draw.has(feature);
-        let corrupts = has(Feature::CorruptData) || has(Feature::CorruptStore);
+        let corrupts = has(Feature::CorruptData)
+            || has(Feature::CorruptStore)
+            || self.options.draw.scenario == Scenario::Corruption;
         if has(Feature::RevertedDisk) && (!corrupts || self.outages.rng.permille(500)) {
             self.revert_disk();
         } else if corrupts {

@@ -22,7 +22,10 @@ use crate::checker::history::Violation;
 /// Virtual time in which the status must name a failing path. It covers a full rotation of a node's checks.
 const REPORT_BOUND: Duration = Duration::from_secs(70);
 /// Virtual time in which a replica must have left an unreachable node, and for which a wrong move is awaited.
+/// It includes `REBUILD_AFTER_MAX`.
 const MOVE_BOUND: Duration = Duration::from_secs(90);
+/// The setting `rebuild-after` at the most, unless a faulty disk needs a longer one.
+const REBUILD_AFTER_MAX: Duration = Duration::from_secs(10);
 /// Virtual time in which a client replaces the connections that it has lost.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_secs(1);
@@ -57,7 +60,7 @@ impl Partition {
 impl Options {
     pub(super) fn use_lasting_partition(&mut self) {
         // The replica must move within the seed.
-        self.rebuild_after = self.rebuild_after.min(Duration::from_secs(10));
+        self.rebuild_after = self.rebuild_after.min(REBUILD_AFTER_MAX);
         // Only a volume without a holder gets a repair worker.
         if Partition::of(self) == Some(Partition::NodeCutOff) && self.ending == Ending::Held {
             self.ending = Ending::Released;
@@ -138,6 +141,10 @@ impl World {
         self.net.block(now, from, to, true);
     }
 
+    fn move_bound(&self) -> Duration {
+        MOVE_BOUND + self.options.rebuild_after.saturating_sub(REBUILD_AFTER_MAX)
+    }
+
     fn group_of(&self, subject: &Subject) -> Group {
         self.newest_state().expect("all servers run").groups()[&subject.group].clone()
     }
@@ -183,7 +190,7 @@ impl World {
             let members = world.group_of(subject).in_sync;
             Some(members.len()) == replicas && !members.contains(&world.setup.device(subject.node))
         };
-        if subject.spares.is_empty() || self.pass_until(MOVE_BOUND, has_moved)? {
+        if subject.spares.is_empty() || self.pass_until(self.move_bound(), has_moved)? {
             return Ok(());
         }
         let message = format!("node-{} is cut off from {:?}", subject.node, self.group_of(subject));
@@ -194,10 +201,10 @@ impl World {
         for node in subject.spares.iter().chain([&subject.node]) {
             self.cut_path(subject, subject.client, *node);
         }
-        if !self.pass_until(MOVE_BOUND, |world| !world.is_listed(subject))? {
+        if !self.pass_until(self.move_bound(), |world| !world.is_listed(subject))? {
             return Ok(());
         }
-        if self.pass_until(MOVE_BOUND, |world| world.is_listed(subject))? {
+        if self.pass_until(self.move_bound(), |world| world.is_listed(subject))? {
             let message = format!("node-{} is back in {:?}", subject.node, self.group_of(subject));
             return Err(self.broken("no replica moves to a device that its client can't reach", message));
         }
@@ -214,7 +221,7 @@ impl World {
         }
         let listed = |world: &World| BTreeSet::from_iter(world.group_of(subject).listed_devices().copied());
         let before = listed(self);
-        if self.pass_until(MOVE_BOUND, |world| !listed(world).is_subset(&before))? {
+        if self.pass_until(self.move_bound(), |world| !listed(world).is_subset(&before))? {
             let message = format!("{before:?} has become {:?}", self.group_of(subject));
             return Err(self.broken("a client that is cut off moves no replica", message));
         }

@@ -1,5 +1,8 @@
 //! Simulation of full devices: decides which I/O must continue regardless, and which may wait for free space.
 
+use cairn_meta::state::State;
+
+use super::process::Process;
 use super::world::{Session, World};
 use crate::checker::history::{OpKind, Violation};
 
@@ -31,15 +34,37 @@ impl World {
         })
     }
 
+    /// Gives all devices room again.
+    pub(super) fn free_all(&mut self) {
+        self.setup
+            .full_nodes()
+            .into_iter()
+            .for_each(|node| self.fill(node, false));
+    }
+
+    /// Frees the device that stayed full if a loss has left a group without its write quorum. That device may be the
+    /// only one that can stand in.
+    pub(super) fn free_devices_for_lost_ones(&mut self) {
+        let is_there = |node: &u8| !self.losses.holds(Process::Node(*node));
+        let is_short = |state: &State| {
+            state.groups().iter().any(|(id, group)| {
+                let members = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
+                members.filter(is_there).count() < state.volumes()[&id.volume].quorums().write(group.in_sync.len())
+            })
+        };
+        if self.newest_state().is_some_and(is_short) {
+            self.free_all();
+        }
+    }
+
     /// The device that stayed full has room again: from here on nothing waits for that, and all replicas must become
     /// equal.
     pub(super) fn free_devices(&mut self) -> Result<(), Violation> {
-        let full = self.setup.full_nodes();
-        if full.is_empty() {
+        if self.setup.full_nodes().is_empty() {
             return Ok(());
         }
         let has_waited = self.sessions.iter().any(|session| self.waits_for_room(session));
-        full.into_iter().for_each(|node| self.fill(node, false));
+        self.free_all();
         self.complete()?;
         if has_waited { self.read_everything() } else { Ok(()) }
     }

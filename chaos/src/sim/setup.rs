@@ -192,6 +192,7 @@ impl Setup {
         }
         if let Some(model) = self.models.get_mut(usize::from(node)) {
             *model = Rc::default();
+            model.borrow_mut().is_full = self.full.contains(&node);
         }
         disk.heal();
         disk.device.wipe();
@@ -219,11 +220,13 @@ impl Setup {
 
     /// Two nodes, whose processes do not run, have each other's device from now on.
     pub(super) fn swap(&mut self, (a, b): (u8, u8)) {
-        let a = usize::from(a);
-        let b = usize::from(b);
-        self.devices.swap(a, b);
+        self.devices.swap(a.into(), b.into());
         if !self.models.is_empty() {
-            self.models.swap(a, b);
+            self.models.swap(a.into(), b.into());
+            // The faults fill and free nodes, whichever device they have.
+            for node in [a, b] {
+                self.models[usize::from(node)].borrow_mut().is_full = self.full.contains(&node);
+            }
         }
     }
 

@@ -135,6 +135,12 @@ impl World {
         self.start(Process::Twin)
     }
 
+    /// Returns the node that has the device which the twin claims, or will claim. Disks may have been swapped.
+    fn original(&self) -> u8 {
+        let claimed = self.setup.twin.as_ref().map(|twin| &twin.devices[0].id);
+        claimed.and_then(|id| self.setup.node_of(id)).unwrap_or(self.victim())
+    }
+
     /// Ends the twin for good.
     pub(super) fn end_twin(&mut self) {
         self.kill(Process::Twin, false);
@@ -147,7 +153,7 @@ impl World {
             return Ok(());
         }
         let plan = Plan::of(&self.options);
-        let original = Process::Node(self.victim());
+        let original = Process::Node(self.original());
         if !plan.is_late {
             self.start_twin()?;
             let pause = Duration::from_secs(1);
@@ -180,11 +186,16 @@ impl World {
             .twin
             .as_ref()
             .filter(|_| self.slots.contains_key(&Process::Twin) && !self.setup.has_replaced_twin_device())?;
+        let original = Process::Node(self.original());
+        // The twin of a host that is gone is the only claimant.
+        if self.losses.holds(original) {
+            return None;
+        }
         let status = match self.leader_status() {
             Ok((_, status)) => status,
             Err(message) => return Some(message),
         };
-        let addresses = [&address_of(Process::Node(self.victim())), &twin.devices[0].addresses[0]];
+        let addresses = [&address_of(original), &twin.devices[0].addresses[0]];
         let is_reported = status.problems.iter().any(|problem| {
             problem.code == ProblemCode::DuplicateIdentity.as_str()
                 && addresses.iter().all(|address| problem.message.contains(*address))

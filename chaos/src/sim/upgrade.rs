@@ -17,7 +17,6 @@ use super::actors::{Actor, Ctx, Input, Output};
 use super::faulting::Strike;
 use super::options::Options;
 use super::process::Process;
-use super::swarm::Scenario;
 use super::world::World;
 use crate::checker::history::Violation;
 
@@ -102,14 +101,10 @@ impl Levels {
     }
 }
 
-/// Some seeds limit the faults at a time, and a device that has lied can't be opened again. A process that the
-/// operator may not restart has the new program from the start.
+/// A restart would be a second fault in a seed with a single one. A process that the operator may not restart has the
+/// new program from the start.
 fn may_restart(options: &Options, process: Process) -> bool {
-    match process {
-        Process::OldMeta(_) => false,
-        Process::Node(_) if options.loss || options.draw.scenario == Scenario::Corruption => false,
-        _ => !options.single_fault,
-    }
+    !matches!(process, Process::OldMeta(_)) && !options.single_fault
 }
 
 impl Ctx<'_> {

@@ -254,7 +254,7 @@ impl OperatorActor {
                 }
             }
             Some(Answer::Refused(refusal))
-                if refusal.code != Code::NotEnoughDevices && refusal.code != Code::NotReady =>
+                if !matches!(refusal.code, Code::NotEnoughDevices | Code::NoSpace | Code::NotReady) =>
             {
                 ctx.out
                     .push(Output::Violation(format!("a volume can't be created: {refusal}")));

@@ -124,6 +124,14 @@ impl Seen {
             .map(|(_, (in_sync, _))| in_sync)
     }
 
+    /// Like [`last_in_sync`](Self::last_in_sync), for all groups.
+    pub(in crate::sim) fn last_configurations(&self) -> BTreeMap<GroupId, &Vec<DeviceId>> {
+        self.writers
+            .iter()
+            .map(|((id, _), (in_sync, _))| (*id, in_sync))
+            .collect()
+    }
+
     /// The highest generation of a volume that any incarnation has granted.
     pub(in crate::sim) fn last_granted(&self, id: VolumeId) -> Option<Generation> {
         self.grants

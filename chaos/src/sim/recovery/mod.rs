@@ -18,7 +18,7 @@ use std::time::Duration;
 use cairn_meta::state::State;
 use cairn_meta::state::command::Command;
 use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, FinishRecovery};
-use cairn_proto::ids::{ClusterIncarnation, VolumeId};
+use cairn_proto::ids::{ClusterIncarnation, DeviceUuid, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_testkit::rng::Rng;
 
@@ -44,6 +44,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT_BOUND: Duration = Duration::from_secs(300);
 /// When a new volume has found no place for so long, the operator ends all drains.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
+/// When the operator has waited for so long, full devices get room again.
+const FREE_AFTER: Duration = Duration::from_secs(10);
 /// Time after which the operator repeats a growth that has not taken effect.
 const GROW_AGAIN_AFTER: Duration = Duration::from_secs(15);
 /// Volumes of a seed at the most.
@@ -174,13 +176,12 @@ impl World {
         if self.chance(600) && count < VOLUMES_MAX && count == self.volumes.len() {
             let mut volume = self.options.volumes[0].clone();
             let may_drain = self.options.faults.weights[FaultKind::Drain as usize] > 0;
-            let places = self
-                .present_nodes()
+            let places = BTreeSet::from_iter(self.present_nodes().into_iter().map(|node| self.domain(node)))
                 .len()
                 .saturating_sub(if may_drain { DRAINING_MAX } else { 0 })
                 // A device that has lost writes gets no new replicas.
                 .saturating_sub(self.options.has_bad_disk().into());
-            if places < self.options.copies_min().into() && self.options.has_bad_disk() {
+            if places < self.options.copies_min().into() && self.options.copies_min() > 1 {
                 return self.inject(FaultKind::Grow);
             }
             volume.set_copies(volume.copies.min(places.max(1) as u8));
@@ -322,6 +323,12 @@ impl World {
         self.newest_state().filter(has_all)
     }
 
+    /// Returns the devices that will never report.
+    fn destroyed_devices(&self) -> Vec<DeviceUuid> {
+        let gone = self.losses.gone.iter().map(|node| self.setup.device(*node).uuid);
+        gone.chain(self.setup.replaced_devices()).collect()
+    }
+
     fn finish_recovery(&mut self) -> Result<(), Violation> {
         self.stir()?;
         self.wait_until("the recovery is finished", |world| {
@@ -336,13 +343,8 @@ impl World {
                 world.switch_nodes_on();
                 return Ok(false);
             }
-            let lost = world
-                .losses
-                .away
-                .iter()
-                .map(|node| world.setup.device(*node).uuid)
-                .chain(world.setup.replaced_devices())
-                .collect();
+            let away = world.losses.away.iter().map(|node| world.setup.device(*node).uuid);
+            let lost = away.chain(world.destroyed_devices()).collect();
             world.command(
                 FinishRecovery {
                     lost,
@@ -382,7 +384,7 @@ impl World {
                 world.command(
                     AdoptVolume {
                         volume,
-                        lost: world.setup.replaced_devices().collect(),
+                        lost: world.destroyed_devices(),
                         accept_loss,
                         acknowledge: Default::default(),
                     }
@@ -430,6 +432,8 @@ impl World {
         if self.options.recoveries == 0 || self.lost_growths().is_empty() {
             return Ok(());
         }
+        // A growth is refused on full devices too.
+        self.free_all();
         let has_no_drain = |state: &State| state.nodes().values().all(|node| node.draining.is_none());
         let end = self.now() + WAIT_BOUND;
         // An earlier request to drain a node may still be in flight, and take effect after the first attempt.
@@ -488,6 +492,9 @@ impl World {
             self.recoveries.is_calm = waited > TIMEOUT;
             if waited > UNDRAIN_AFTER && self.volumes.len() < self.options.volumes.len() {
                 self.make_room()?;
+            }
+            if waited > FREE_AFTER {
+                self.free_all();
             }
             self.work(LOOK)?;
         }

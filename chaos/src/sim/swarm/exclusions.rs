@@ -160,18 +160,8 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         },
     },
     Exclusion {
-        one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
-        other: parts![F::Recovery, F::FullDevices, F::Twins, F::MissingReplica, F::LastingPartition, F::Outages],
-        reason: Reason::Gap("These features take nodes away, and do not ask whether the data can bear that."),
-    },
-    Exclusion {
-        one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
-        other: &[Part::Case("the restart of a node for an upgrade (`may_restart`)")],
-        reason: Reason::Gap("The upgrade does not ask whether the data can bear a restart."),
-    },
-    Exclusion {
         one: parts![S::Corruption],
-        other: parts![K::KillNode, K::KillAll, K::PowerNode, K::PowerAll],
+        other: &[Part::Case("the restart of a node while a volume may have a single replica (`prepare_for_restarts`)")],
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
             quote: "With a single replica, damage in the last write before a crash looks like an interrupted write.",
@@ -228,11 +218,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
             page: "operate/changes.md",
             quote: "A single replica has no copy from which later corruption could be repaired.",
         },
-    },
-    Exclusion {
-        one: parts![F::Recovery],
-        other: parts![F::FullDevices, F::Twins, F::Outages],
-        reason: Reason::Gap("The script of a recovery waits for guests and nodes before these faults end."),
     },
     Exclusion {
         one: parts![S::SplitHolders, S::Strays],

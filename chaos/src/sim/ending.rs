@@ -10,7 +10,7 @@ use cairn_proto::ids::{Generation, GroupId, VolumeId};
 use cairn_proto::replication::MemberRole;
 
 use super::actors::Actor;
-use super::excuses::{DAMAGE_REMAINS, DAMAGE_UNREAD, OPEN_WRITE_DAMAGED};
+use super::excuses::{DAMAGE_REMAINS, DAMAGE_UNREAD};
 use super::inspect::{Held, Inspected, difference};
 use super::options::Ending;
 use super::process::Process;
@@ -294,8 +294,8 @@ impl World {
                     Some((other, first)) => {
                         let rotten = |node: u8| self.options.rot && node == self.victim();
                         let is_open = |chunk, block| {
-                            let is_open = self.is_unacknowledged_write_harmed(group.volume, chunk, block);
-                            self.excused.by(OPEN_WRITE_DAMAGED, is_open)
+                            self.is_unacknowledged_write_harmed(group.volume, chunk, block)
+                                && self.may_lose_open_write(group.volume)
                         };
                         if let Some(words) = difference((first, rotten(*other)), (&held, rotten(node)), is_open) {
                             return Ok(Some(format!("group {group} on node-{other} and node-{node}: {words}")));

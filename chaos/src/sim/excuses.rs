@@ -60,8 +60,12 @@ excuses! {
     OPEN_WRITE_DAMAGED = Excuse {
         name: "open-write-damaged",
         what: "an I/O error for a block whose newest write was not acknowledged, and is unreadable on one device",
-        when: "until a later attachment has completed an operation on the block. In a snapshot it lasts",
-        reason: Reason::Gap("The guide allows it only after a wait has timed out. Seeds of `bad_disk` don't use it."),
+        when: "from the timeout of a wait of its volume, until a later attachment has completed an operation on the block. \
+               In a snapshot it lasts",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "The write is discarded. If it has replaced the earlier content, its blocks give I/O errors",
+        },
     };
     INTACT_REPLICA_REPLACED = Excuse {
         name: "intact-replica-replaced",
@@ -112,7 +116,11 @@ excuses! {
         name: "origin-holder-dead",
         what: "I/O of a clone that waits, because the dead holder of its origin has not told the devices of a snapshot",
         when: "for 80 s after all faults have ended",
-        reason: Reason::Gap("The guide does not say that a clone waits until meta is sure of that death."),
+        reason: Reason::Guide {
+            page: "use/snapshots.md",
+            quote: "If a VM crashes while a snapshot is being taken, readers and clones of that snapshot can wait for a \
+                    minute.",
+        },
     };
     DAMAGE_REMAINS = Excuse {
         name: "damage-remains",

@@ -52,7 +52,7 @@ impl World {
             (self.options.rot && !self.options.has_bad_disk() && is_open) || self.has_unreadable_open_write(number);
         self.excused
             .by(ONLY_REPLICA_DAMAGED, self.has_one_bad_copy(op.volume, &blocks))
-            || self.excused.by(OPEN_WRITE_DAMAGED, is_open)
+            || (is_open && self.may_lose_open_write(op.volume))
             || (self.history.was_restored(op.volume) && self.may_inherit_damage(op.volume, &blocks))
     }
 
@@ -80,10 +80,15 @@ impl World {
     pub(super) fn may_inherit_damage(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
         let has_one_bad_copy = line.iter().any(|id| self.has_one_bad_copy(*id, blocks));
-        self.excused.by(ONLY_REPLICA_DAMAGED, has_one_bad_copy)
-            || self
-                .excused
-                .by(OPEN_WRITE_DAMAGED, self.has_harmed_only_copy(volume, blocks))
+        self.excused.by(ONLY_REPLICA_DAMAGED, has_one_bad_copy) || self.has_harmed_only_copy(volume, blocks)
+    }
+
+    /// Whether a damaged write to `volume` that was never acknowledged may cost its block. Otherwise the holder must
+    /// write the earlier content back, or wait for a missing member (rule FD6).
+    pub(super) fn may_lose_open_write(&self, volume: VolumeId) -> bool {
+        let record = &self.volumes[self.index_of(volume)].created.volume;
+        self.excused.by(ONLY_REPLICA_DAMAGED, record.allow_single_replica)
+            || self.excused.by(OPEN_WRITE_DAMAGED, self.has_wait_timed_out(volume))
     }
 
     /// Whether the device that lies has damaged a write to these blocks of which it may have had the only replica: the
@@ -100,7 +105,9 @@ impl World {
                 && blocks.contains(&content.block)
                 && self.writers_of(content).any(may_be_only_copy)
         };
-        !self.options.has_bad_disk() && self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
+        !self.options.has_bad_disk()
+            && self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
+            && line.iter().any(|id| self.may_lose_open_write(*id))
     }
 
     /// Whether the faulty disk has damaged a write of this block that was never acknowledged. The other replicas may

@@ -115,6 +115,11 @@ impl Devices {
         self.probes.contains(&number)
     }
 
+    /// Whether the guest whose first session is `guest` is a block device.
+    pub(super) fn is_device(&self, guest: usize) -> bool {
+        self.all.contains_key(&guest)
+    }
+
     pub(super) fn has_evicted(&self, volume: VolumeId) -> bool {
         self.evicted.contains(&volume)
     }
@@ -181,11 +186,11 @@ impl World {
         *self.faulting.counts.entry(what).or_default() += 1;
     }
 
-    /// While the faults last, most new guests are block devices.
+    /// While the faults last, most new guests are block devices. The target of a migration over vhost-user is none.
     pub(super) fn plug(&mut self, session: usize) -> Result<(), Violation> {
         let devices = &mut self.devices;
         let named = &mut self.names.guests[session];
-        if self.options.devices && self.busy && named.first_session == session {
+        if self.options.devices && self.busy && named.first_session == session && named.source.is_none() {
             named.comes_back = devices.rng.permille(350);
             let is_new = !devices.all.contains_key(&session);
             if is_new && devices.rng.permille(VM_PERMILLE) {

@@ -101,7 +101,8 @@ impl World {
 
     /// The guest of this session is migrated. Its target is the next session that is opened.
     pub(super) fn name_target(&mut self, source: usize) -> Result<(), Violation> {
-        if !self.options.vhost {
+        // A block device has no rings. `migrate_device` migrates it.
+        if !self.options.vhost || self.devices.is_device(self.names.guests[source].first_session) {
             return Ok(());
         }
         self.names.draw_guest(self.names.guests[source].volume, Some(source));

@@ -236,6 +236,10 @@ impl World {
         }
 
         self.await_path_problem(&format!("`{}`", Process::Node(subject.node)), others[0])?;
+        // Rule NP5 needs the checks of all paths. They take longer than the `dead-after` of seeds with block devices.
+        if self.options.devices {
+            self.pass(REPORT_BOUND)?;
+        }
         // The volumes of a dead client need a repair worker, and only the other nodes can be one.
         for client in 0..self.options.clients {
             self.kill(Process::Client(client), false);

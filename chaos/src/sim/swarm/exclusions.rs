@@ -112,7 +112,6 @@ const TWO_FAULTY_DISKS: Reason = Reason::Guide {
     page: "concepts/guarantees.md",
     quote: "writes that were stored only on these two are lost",
 };
-const FORCED_TAKE_OVERS: Reason = Reason::Gap("The scripts of split holders take volumes by force, and know no names.");
 
 /// All exclusions. `chaos list --simulator` prints them.
 #[rustfmt::skip]
@@ -218,31 +217,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
             page: "operate/changes.md",
             quote: "A single replica has no copy from which later corruption could be repaired.",
         },
-    },
-    Exclusion {
-        one: parts![S::SplitHolders, S::Strays],
-        other: parts![F::NamedGuests],
-        reason: FORCED_TAKE_OVERS,
-    },
-    Exclusion {
-        one: parts![K::Split],
-        other: parts![F::Vhost, F::BlockDevices],
-        reason: FORCED_TAKE_OVERS,
-    },
-    Exclusion {
-        one: parts![F::Vhost],
-        other: parts![F::BlockDevices],
-        reason: Reason::Gap("The checker of block devices knows no handover over vhost-user."),
-    },
-    Exclusion {
-        one: parts![F::BlockDevices],
-        other: parts![K::ClockJump],
-        reason: Reason::Gap("A leader whose clock jumps takes guests for dead (D7). The checker can't tell when."),
-    },
-    Exclusion {
-        one: parts![F::LastingPartition],
-        other: parts![F::Recovery, F::BlockDevices, F::Hostile, F::Space, F::Limits],
-        reason: Reason::Gap("The check of a partition needs an idle guest, and blames the partition for each move."),
     },
     Exclusion {
         one: parts![

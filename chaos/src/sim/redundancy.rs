@@ -12,6 +12,7 @@ use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_meta::state::model::{DeviceState, Group};
 use cairn_meta::state::replicas::redundancy::Redundancy;
 use cairn_proto::ids::{GroupId, VolumeId};
+use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::actors::{Input, operator};
@@ -38,6 +39,8 @@ pub(super) struct Changes {
     rng: Rng,
     /// The highest write quorum that each changed volume may have had.
     highest_quorum: BTreeMap<VolumeId, u8>,
+    /// The first redundancy of each changed volume, and each requested one with the time of its request.
+    requests: BTreeMap<VolumeId, Vec<(Time, Redundancy)>>,
 }
 
 impl Changes {
@@ -45,7 +48,22 @@ impl Changes {
         Changes {
             rng: Rng::stream(options.seed, "replica-changes"),
             highest_quorum: BTreeMap::new(),
+            requests: BTreeMap::new(),
         }
+    }
+
+    /// Returns each redundancy that volume `id` may have had until `end`, or `None` if no change of it was requested.
+    /// A holder uses a higher quorum before the new replicas are there (rule RC2).
+    pub(super) fn redundancies_until(&self, id: VolumeId, end: Time) -> Option<Vec<Redundancy>> {
+        let requests = self.requests.get(&id)?.iter().filter(|(at, _)| *at <= end);
+        let with_fewest_replicas = requests.scan(u8::MAX, |fewest, (_, it)| {
+            *fewest = it.replicas.min(*fewest);
+            Some(Redundancy {
+                replicas: *fewest,
+                ..*it
+            })
+        });
+        Some(with_fewest_replicas.collect())
     }
 
     /// Returns the highest write quorum of volume `id`, or `None` if no change of it was requested.
@@ -130,6 +148,9 @@ impl World {
             .entry(id)
             .or_insert(created.volume.write_quorum);
         *highest = target.write_quorum.max(*highest);
+        let first = (Time::ZERO, created.volume.redundancy());
+        let requests = self.changes.requests.entry(id).or_insert_with(|| vec![first]);
+        requests.push((self.schedule.now(), target));
         let lowest = created.volume.redundancy().lower_bound(target);
         created.volume.replicas = lowest.replicas;
         created.volume.write_quorum = lowest.write_quorum;

@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use cairn_meta::state::State;
+use cairn_meta::state::replicas::redundancy::Redundancy;
 use cairn_proto::coverage;
 use cairn_proto::ids::{ChunkIndex, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
@@ -544,17 +545,20 @@ impl World {
         })
     }
 
-    /// How long an operation may take while one node is at fault; as long as that lasts where each write needs all
-    /// replicas.
-    fn wait_bound(&self, volume: VolumeId) -> Option<Duration> {
-        let known = self.volumes.iter().find(|known| known.created.id == volume)?;
+    /// Returns how long an operation on volume `id` that ends at `end` may take while one node is at fault. There is no
+    /// bound if a write may need all replicas.
+    fn wait_bound(&self, id: VolumeId, end: Time) -> Option<Duration> {
+        let known = self.volumes.iter().find(|known| known.created.id == id)?;
         let volume = &known.created.volume;
-        match volume.replicas > volume.write_quorum {
+        let bound = |it: Redundancy| match it.replicas > it.write_quorum {
             true => Some(WAIT_BOUND),
             // Once that one was ejected the others are enough.
-            false if volume.allow_single_replica && volume.replicas > 1 => Some(WAIT_BOUND + self.setup.eject_after()),
+            false if volume.allow_single_replica && it.replicas > 1 => Some(WAIT_BOUND + self.setup.eject_after()),
             false => None,
-        }
+        };
+        let all = self.changes.redundancies_until(id, end);
+        let mut all = all.unwrap_or_else(|| vec![volume.redundancy()]).into_iter();
+        all.try_fold(WAIT_BOUND, |longest, it| Some(longest.max(bound(it)?)))
     }
 
     /// With one node at fault, and meta and the other nodes well, nobody waits for long.
@@ -573,8 +577,9 @@ impl World {
             bound > WAIT_BOUND || self.attaches.iter().any(overlaps)
         };
         let waited = |op: &Op| {
-            let span = op.ended.as_ref()?.1.saturating_since(op.called.1);
-            let bound = self.wait_bound(op.volume)?;
+            let end = op.ended.as_ref()?.1;
+            let span = end.saturating_since(op.called.1);
+            let bound = self.wait_bound(op.volume, end)?;
             let is_excused = span <= usual
                 || self
                     .excused

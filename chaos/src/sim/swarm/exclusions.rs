@@ -138,9 +138,13 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         reason: Reason::Contradiction("These features add a second cause for I/O to wait."),
     },
     Exclusion {
-        one: parts![S::SingleFault],
-        other: parts![F::ReplicaChanges],
-        reason: Reason::Gap("A group may need all its members during a change. The checker can't tell when."),
+        one: parts![S::SingleFault, S::Overflows],
+        other: &[Part::Case("a bound on I/O that may need all replicas, as during a raise of the quorum (`wait_bound`)")],
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "These guarantees apply to the default configuration: three replicas on different hosts, and a write \
+                    quorum of two.",
+        },
     },
     Exclusion {
         one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],

@@ -221,8 +221,9 @@ impl World {
         self.outlast_twin()?;
         let restores = self.restores();
         self.read_everything()?;
-        self.finish_schedules()?;
+        // No snapshot is taken while a device is full, so the schedules can finish only afterwards.
         self.free_devices()?;
+        self.finish_schedules()?;
         self.finish_orders(restores)?;
         self.end_sessions()?;
         self.take_last_snapshot()?;

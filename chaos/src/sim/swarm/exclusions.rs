@@ -133,7 +133,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         reason: Reason::Contradiction("These features inject faults, or restart processes."),
     },
     Exclusion {
-        one: parts![S::SingleFault],
+        one: parts![S::SingleFault, S::Overflows, S::LostStandIn],
         other: parts![F::Recovery, F::NamedGuests, F::FullDevices, F::Twins, F::MissingReplica, F::Limits, F::Outages],
         reason: Reason::Contradiction("These features add a second cause for I/O to wait."),
     },
@@ -145,6 +145,17 @@ pub const EXCLUSIONS: &[Exclusion] = &[
             quote: "These guarantees apply to the default configuration: three replicas on different hosts, and a write \
                     quorum of two.",
         },
+    },
+    Exclusion {
+        one: parts![S::LostStandIn],
+        other: parts![
+            F::Operations, F::Space, F::ReplicaChanges, F::Upgrade, F::Snapshots, F::CorruptData, F::CorruptStore,
+            F::RevertedDisk,
+        ],
+        reason: Reason::Contradiction(
+            "The script leaves one holder just the two members that it needs, and requires a response. These features \
+             can stop that holder, or harm or replace these members.",
+        ),
     },
     Exclusion {
         one: parts![S::DeviceLoss, S::RacingLoss, S::Corruption],
@@ -223,10 +234,30 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         },
     },
     Exclusion {
-        one: parts![
-            S::MissedRepair, S::HeldWrite, S::LateWitness, S::LostStandIn, S::Overflows, S::Size, S::Saturated,
-            S::Schedules, S::Calendar, S::Sets, S::Initiators,
+        one: parts![S::Size, S::Saturated],
+        other: parts![
+            F::Recovery, F::Compression, F::Vhost, F::BlockDevices, F::Operations, F::FullDevices, F::VolumeGrowth,
+            F::Snapshots, F::Space, F::Scans, F::Limits, F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade,
+            F::MissingReplica, F::CorruptData, F::CorruptStore, F::RevertedDisk, F::Outages, F::Scrub,
         ],
+        reason: Reason::Contradiction(
+            "These scenarios count the requests that one fault costs, or that each guest gets from one device. The \
+             counts hold only for their members, limits and workload. Each of these features changes one of those, or \
+             adds faults or disk I/O.",
+        ),
+    },
+    Exclusion {
+        one: parts![S::Schedules, S::Calendar, S::Sets],
+        other: parts![F::Snapshots],
+        reason: Reason::Gap("Each of the two checkers takes a snapshot that the other side deletes for a lost one."),
+    },
+    Exclusion {
+        one: parts![S::Schedules, S::Calendar, S::Sets],
+        other: parts![F::Recovery],
+        reason: Reason::Gap("The checkers of schedules follow one log, and don't know what a recovery may drop."),
+    },
+    Exclusion {
+        one: parts![S::Initiators],
         other: parts![
             F::Recovery, F::Compression, F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Snapshots,
             F::Space, F::Scans, F::Limits, F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade, F::MissingReplica,

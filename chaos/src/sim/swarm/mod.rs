@@ -431,7 +431,7 @@ mod tests {
     #[test]
     fn seeds_draw_exactly_the_permitted_pairs() {
         assert!(!census(10).unmet_pairs(&Overrides::default()).is_empty());
-        assert_eq!(census(10_000).met, Overrides::default().permitted_pairs());
+        assert_eq!(census(100_000).met, Overrides::default().permitted_pairs());
     }
 
     #[test]

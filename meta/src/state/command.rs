@@ -472,6 +472,11 @@ macro_rules! commands {
         )*
 
         impl Command {
+            /// One generator of random values for each command.
+            #[cfg(test)]
+            pub(super) const GENERATORS: &[fn(&mut super::properties::Source<'_>) -> Command] =
+                &[$($(|source| source.draw::<$name>("").into(),)*)*];
+
             /// Returns the command's numeric tag in the Raft log, and its name for metrics.
             pub fn tag(&self) -> (u16, &'static str) {
                 match self { $($(Command::$subject($enum::$name(_)) => ($tag, stringify!($name)),)*)* }

@@ -88,7 +88,7 @@ pub(crate) fn backup(state: &State, ids: &[VolumeId]) -> CreateSnapshots {
     }
 }
 
-pub(crate) fn any_job_command() -> impl Strategy<Value = Command> {
+fn any_job_command() -> impl Strategy<Value = Command> {
     let kind = prop::sample::select(vec![JobKind::Backup, JobKind::Delete, JobKind::Verify, JobKind::Sweep]);
     let volume = || (0..4u64).prop_map(VolumeId);
     prop_oneof![

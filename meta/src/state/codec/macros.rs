@@ -1,5 +1,5 @@
-//! The macros that declare a persistent type together with its encoding and its sample. In all of them, a field or
-//! variant takes `#[since(LEVEL)]` after its documentation.
+//! The macros that declare a persistent type together with its encoding, its sample and its generator for property
+//! tests. In all of them, a field or variant takes `#[since(LEVEL)]` after its documentation.
 
 /// Defines a struct that is encoded as its fields in declaration order. The field order is part of the persistent
 /// format. The default of a field with `#[since]` must mean what programs without that field do.
@@ -34,6 +34,8 @@ macro_rules! fields {
     };
     ($($name:ident { $($(#[since($since:expr)])? $field:ident)* })*) => {$(
         $crate::state::samples::sample_fields! { $name { $($(#[since($since)])? $field)* } }
+        #[cfg(test)]
+        $crate::state::properties::derive_generate! { struct $name { $($field)* } }
 
         impl $crate::state::codec::Codec for $name {
             fn encode(&self, out: &mut $crate::state::codec::Encoder) {
@@ -110,6 +112,9 @@ macro_rules! variants {
                 }
             }
         }
+
+        #[cfg(test)]
+        $crate::state::properties::derive_generate! { enum $name { $($variant $(($item))? $({ $($field)* })?,)* } }
 
         impl $crate::state::samples::Sample for $name {
             fn sample(seed: u8, facts: &mut $crate::state::samples::SchemaFacts) -> Self {

@@ -119,6 +119,9 @@ macro_rules! newtypes {
                 $type(Sample::sample(seed, facts))
             }
         })*
+
+        $(#[cfg(test)]
+        crate::state::properties::derive_generate! { newtype $type })*
     };
 }
 

@@ -91,6 +91,12 @@ pub fn writer_of(volume: VolumeId, sector: u64, content: &[u8]) -> Result<Writer
     ))
 }
 
+/// Like `writer_of`, at the location that the sector itself names. Also returns that sector number.
+pub fn writer_anywhere(content: &[u8]) -> Result<(Writer, u64), String> {
+    let word = |i: usize| u64::from_le_bytes(content[i * 8..i * 8 + 8].try_into().expect("eight bytes"));
+    Ok((writer_of(VolumeId(word(0)), word(1), content)?, word(1)))
+}
+
 /// Like `writer_of`, for a clone. `line` has the clone first, then the volumes that it descends from.
 pub fn writer_in(line: &[VolumeId], sector: u64, content: &[u8]) -> Result<Writer, String> {
     let named = line.iter().find(|volume| content.starts_with(&volume.0.to_le_bytes()));

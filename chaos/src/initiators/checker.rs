@@ -14,6 +14,7 @@ use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, VolumeId};
 use cairn_proto::time::Time;
 
 use super::portal::export_id;
+use super::timeline::Timeline;
 use super::{BLOCKS, Completion, ExportEvent, ExportMessage, INTRUDER, Io, nqn_of};
 
 const NO_STALE_WRITE: &str = "no stale write replaces a newer one";
@@ -49,6 +50,7 @@ struct PathRecord {
 struct Attempt {
     path: SessionId,
     io: Io,
+    sent_at: Time,
     known: Block,
     was_fenced: bool,
     reserved_since: Option<OpId>,
@@ -89,6 +91,7 @@ pub(crate) struct Checker {
     reserved_since: Option<OpId>,
     claimed_at: BTreeMap<(ClientId, ClaimNumber), Time>,
     streaks: BTreeMap<(usize, GuestName), ReportStreak>,
+    pub(crate) timeline: Timeline,
     /// How often each case has occurred.
     pub(crate) counts: BTreeMap<&'static str, u64>,
     /// The first broken promise, and its evidence.
@@ -156,10 +159,12 @@ impl Checker {
         }
     }
 
-    pub(super) fn add_attempt(&mut self, path: SessionId, io: Io) -> OpId {
+    pub(super) fn add_attempt(&mut self, now: Time, path: SessionId, io: Io) -> OpId {
+        self.timeline.note_sent(now, io);
         self.attempts.push(Attempt {
             path,
             io,
+            sent_at: now,
             known: if let Io::Read(block) = io {
                 self.blocks[block]
             } else {
@@ -240,6 +245,8 @@ impl Checker {
         let path = &mut self.paths[attempt.path.0 as usize];
         path.challenged_at = None;
         path.first_served_at.get_or_insert(now);
+        self.timeline
+            .note_completed(attempt.sent_at..=now, attempt.io, completion);
         if let Err((promise, reason)) = self.check_content(attempt, completion) {
             self.fail(promise, format!("{}, but {reason}", evidence()));
         }
@@ -248,7 +255,10 @@ impl Checker {
     fn check_content(&mut self, attempt: Attempt, completion: &Completion) -> Result<(), (&'static str, String)> {
         let known = attempt.known;
         let (block, register, counter) = match (attempt.io, completion) {
-            (Io::Read(block), &Completion::Read(register, counter)) => {
+            (Io::Read(block), &Completion::Read(register, counter, found)) => {
+                if let Some(other) = found.filter(|it| *it != block) {
+                    return Err((NO_STALE_WRITE, format!("the content is that of block {other}")));
+                }
                 if register < known.register || counter < known.counter {
                     return Err((
                         NO_STALE_WRITE,
@@ -317,6 +327,8 @@ impl Checker {
         let holder_of = |volume: &Volume| volume.holder.as_ref().map(|it| it.client);
         if volume.generation > old.generation && holder_of(volume) == holder_of(&old) {
             self.count("host-renewals");
+        } else if volume.generation > old.generation {
+            self.timeline.note_holder_change(now);
         }
         if let Some((from, to)) = old.guests.guest.as_ref().zip(volume.guests.guest.as_ref())
             && from.guest.export != to.guest.export

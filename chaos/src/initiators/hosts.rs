@@ -145,7 +145,7 @@ impl Hosts {
                 return;
             };
             let (id, path) = usable.swap_remove(index);
-            let op = self.checker.add_attempt(*id, command.io);
+            let op = self.checker.add_attempt(now, *id, command.io);
             command.attempt = Some((op, *id, now));
             path.to_export.push_back(HostMessage::Command(op, command.io));
         }
@@ -168,7 +168,7 @@ impl Hosts {
     }
 
     /// Lets the host of a path handle its next message. Returns whether there was one.
-    pub(crate) fn receive(&mut self, id: SessionId) -> bool {
+    pub(crate) fn receive(&mut self, now: Time, id: SessionId) -> bool {
         let Some(path) = self.paths.get_mut(&id).filter(|it| it.state != PathState::Abandoned) else {
             return false;
         };
@@ -177,7 +177,7 @@ impl Hosts {
         };
         match message {
             ExportMessage::Connected(_) if path.host == INTRUDER => {
-                let op = self.checker.add_attempt(id, Io::Scratch);
+                let op = self.checker.add_attempt(now, id, Io::Scratch);
                 path.to_export.push_back(HostMessage::Command(op, Io::Scratch));
             }
             ExportMessage::Completed(..) if path.host == INTRUDER => self.abandon(id),

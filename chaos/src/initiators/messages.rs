@@ -3,13 +3,12 @@
 use bytes::Bytes;
 use cairn_client::fencing::api::{Challenge, PathNotice, SessionId};
 use cairn_client::volume::api::{Comparison, OpId, VolumeError, VolumeOp, VolumeReply};
-use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName};
-use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::time::Time;
 
 use super::BLOCKS;
-
-const SECTOR_BYTES: usize = 512;
+use crate::checker::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES, fill, writer_anywhere};
 
 /// A command of a host. The first sector of each block is a register, and the second is a counter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,8 +30,8 @@ pub enum Completion {
     Written,
     /// The counter had another value.
     Mismatch,
-    /// The values of the register and the counter.
-    Read(u64, u64),
+    /// The values of the register and of the counter, and the block that the content belongs to, unless it is zeroes.
+    Read(u64, u64, Option<usize>),
     /// The host must retry the command.
     PathError,
     /// The host passes this error to its application.
@@ -78,30 +77,37 @@ pub enum ExportEvent {
     Reported(Time, Vec<GuestName>),
 }
 
-fn sector(value: u64) -> Bytes {
-    value.to_le_bytes().repeat(SECTOR_BYTES / size_of::<u64>()).into()
+/// Returns the content of sector `number` with `value`. It is the pattern of guests, with the value as its writer, so
+/// that simulated disks and the checker of snapshots recognise it.
+fn sector(volume: VolumeId, number: u64, value: u64) -> Bytes {
+    match Writer::try_from(value).expect("values are small") {
+        ZEROES => vec![0; SECTOR_BYTES].into(),
+        writer => fill(volume, number, 1, writer),
+    }
 }
 
-impl From<Io> for VolumeOp {
-    fn from(io: Io) -> VolumeOp {
+impl Io {
+    /// Returns the operation that an export performs on `volume` for this command.
+    pub(crate) fn operation(self, volume: VolumeId) -> VolumeOp {
         let start = |block: usize| (block * BLOCK_BYTES) as u64;
-        match io {
+        let register = |block: usize| (block * SECTORS_PER_BLOCK) as u64;
+        match self {
             Io::Read(block) => VolumeOp::Read {
                 offset: start(block),
                 length: 2 * SECTOR_BYTES as u32,
             },
             Io::Write(block, value) => VolumeOp::Write {
                 offset: start(block),
-                data: sector(value),
+                data: sector(volume, register(block), value),
             },
             Io::Increment(block, value) => VolumeOp::CompareAndWrite(Box::new(Comparison {
                 offset: start(block) + SECTOR_BYTES as u64,
-                expected: sector(value),
-                data: sector(value + 1),
+                expected: sector(volume, register(block) + 1, value),
+                data: sector(volume, register(block) + 1, value + 1),
             })),
             Io::Scratch => VolumeOp::Write {
                 offset: start(BLOCKS),
-                data: vec![1; BLOCK_BYTES].into(),
+                data: fill(volume, register(BLOCKS), SECTORS_PER_BLOCK, 1),
             },
         }
     }
@@ -112,12 +118,11 @@ impl From<Result<VolumeReply, VolumeError>> for Completion {
         match result {
             Ok(VolumeReply::Read(pieces)) => {
                 let data = pieces.concat();
-                let [register, counter] = [&data[..SECTOR_BYTES], &data[SECTOR_BYTES..]].map(|bytes| {
-                    let value = u64::from_le_bytes(*bytes.first_chunk().expect("two sectors were read"));
-                    assert_eq!(sector(value), bytes, "a sector is torn");
-                    value
-                });
-                Completion::Read(register, counter)
+                let [register, counter] = [&data[..SECTOR_BYTES], &data[SECTOR_BYTES..]]
+                    .map(|bytes| writer_anywhere(bytes).expect("a sector is not torn"));
+                let written = [register, counter].into_iter().find(|(writer, _)| *writer != ZEROES);
+                let block = written.map(|(_, sector)| sector as usize / SECTORS_PER_BLOCK);
+                Completion::Read(register.0.into(), counter.0.into(), block)
             }
             Ok(VolumeReply::Mismatch) => Completion::Mismatch,
             Ok(_) => Completion::Written,

@@ -1,12 +1,13 @@
 //! Remote hosts (*initiators*) for the model and the simulator: their multipath driver, the export's record of their
 //! controllers, and the checker of rules NV2, NV4, NV5 and NV7. The NVMe wire format is left out.
 //!
-//! Reading order: `messages`, `hosts`, `portal`, `checker`.
+//! Reading order: `messages`, `hosts`, `portal`, `checker`, `timeline`.
 
 mod checker;
 mod hosts;
 mod messages;
 mod portal;
+mod timeline;
 
 use cairn_meta::state::State;
 use cairn_meta::state::command::{AllowInitiator, Command, DenyInitiator, EvictVolume, VolumeRef};
@@ -17,6 +18,7 @@ pub(crate) use self::hosts::{Hosts, Workload};
 pub use self::messages::{Completion, ExportEvent, ExportMessage, HostMessage, Io};
 pub use self::portal::Admission;
 pub(crate) use self::portal::Portal;
+pub(crate) use self::timeline::SnapshotContent;
 
 /// Number of hosts that the operator may allow.
 pub(crate) const HOSTS: usize = 3;

@@ -1,5 +1,7 @@
 //! Seeds about remote hosts (rules NV2, NV4, NV5 and NV7). The clients are exports, and the hosts of
 //! [`crate::initiators`] take the place of guests. The cluster is small, so a seed is cheap.
+//!
+//! Beside the hosts, users may take and delete snapshots, nodes may compress and scrub, and one disk may be faulty.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,9 +14,10 @@ use cairn_testkit::rng::Rng;
 use super::actors::client::ClientRequest;
 use super::actors::meta::Order;
 use super::actors::{Actor, Input};
+use super::ending::Goal;
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
-use super::options::{FaultOptions, Options};
+use super::options::{Ending, FaultOptions, Focus, Options};
 use super::process::Process;
 use super::setup::process_of;
 use super::world::{Event, World};
@@ -33,6 +36,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const STEP_BOUND: Duration = Duration::from_secs(60);
 /// The chance of each host to issue commands in one turn.
 const ISSUE_PERMILLE: u32 = 35;
+/// The same for each host and block, just before the holder learns of a snapshot.
+const HURRIED_PERMILLE: u32 = 250;
+/// Time after which the replica on a disk that was replaced is rebuilt.
+const REBUILD_AFTER: Duration = Duration::from_secs(20);
 /// The chance of an [`Incident`] in one turn.
 const INCIDENT_PERMILLE: u32 = 7;
 
@@ -122,11 +129,18 @@ impl Options {
         self.clients = *rng.pick(&[2, 2, 2, 3]);
         self.tiny_limits = rng.permille(300);
         self.faulty = FAULTY;
+        // The checker of the hosts knows no rollbacks and no clones.
+        (self.focus, self.ending) = (Focus::Merges, Ending::Held);
         self.faults = FaultOptions {
             interval: Duration::from_secs(4),
             span: Duration::from_secs(1),
             weights,
         };
+        if self.has_bad_disk() {
+            // The faults of the disk share this interval with all others.
+            self.faults.interval /= 4;
+            self.rebuild_after = REBUILD_AFTER;
+        }
         if rng.permille(400) {
             self.network = unreliable;
         }
@@ -155,11 +169,14 @@ impl World {
         let is_ready = |it: &Initiators| it.hosts.is_idle() && it.hosts.checker.target().allowed().count() == it.count;
         self.await_hosts(PROGRESS, is_ready)?;
 
-        self.faulting.active = true;
+        (self.faulting.active, self.busy) = (true, true);
         if self.options.has_faults() {
             let delay = self.initiators.rng.span(Duration::ZERO, self.options.faults.interval);
             self.later(delay, Strike::Next);
         }
+        self.begin_snapshots();
+        self.begin_bad_disk();
+        self.begin_compression()?;
         self.pass(self.options.faulty)?;
         self.heal()?;
         (0..self.options.nodes).for_each(|node| self.fill(node, false));
@@ -177,6 +194,12 @@ impl World {
             self.initiators.hosts.issue(block % count, Workload::Increment, block);
             self.await_hosts(PROGRESS, is_ready)?;
         }
+        self.finish_orders(self.restores())?;
+        self.take_last_snapshot()?;
+        self.finish_compression()?;
+        self.reach(Goal::Blocks)?;
+        self.end_snapshots()?;
+        self.check_compression()?;
         self.check_hosts()?;
         self.faulting.counts.append(&mut self.initiators.hosts.checker.counts);
         Ok(Checked {
@@ -186,7 +209,9 @@ impl World {
     }
 
     fn await_hosts(&mut self, promise: &'static str, is_done: impl Fn(&Initiators) -> bool) -> Result<(), Violation> {
-        if self.run_until(STEP_BOUND, |world| is_done(&world.initiators))? {
+        if self.run_until(STEP_BOUND, |world| is_done(&world.initiators))?
+            || self.run_until(self.replacement_delay(), |world| is_done(&world.initiators))?
+        {
             return Ok(());
         }
         let hosts = &self.initiators.hosts;
@@ -260,6 +285,27 @@ impl World {
         if self.faulting.active && rng.permille(INCIDENT_PERMILLE) {
             self.cause_incident();
         }
+        self.carry_all_messages()
+    }
+
+    /// Lets the hosts send commands at once, so that some are in flight when the holder takes a snapshot.
+    pub(super) fn hurry_hosts(&mut self) -> Result<(), Violation> {
+        let now = self.now();
+        let Initiators { hosts, rng, count, .. } = &mut self.initiators;
+        for host in 0..*count {
+            for block in 0..BLOCKS {
+                if rng.permille(HURRIED_PERMILLE) {
+                    hosts.issue(host, *rng.pick(&Workload::ALL), block);
+                }
+            }
+            hosts.send(now, host, rng.word() as usize, false);
+        }
+        self.carry_all_messages()
+    }
+
+    /// Delivers the messages on all paths that are not stalled.
+    fn carry_all_messages(&mut self) -> Result<(), Violation> {
+        let now = self.now();
         self.initiators.stalled_until.retain(|_, until| now < *until);
         for path in Vec::from_iter(self.initiators.hosts.paths.keys().copied()) {
             if !self.initiators.stalled_until.contains_key(&path) {
@@ -299,7 +345,7 @@ impl World {
         // The hosts move on to new blocks, because a full device still accepts overwrites.
         let first = now.saturating_since(Time::ZERO).as_secs() as usize / 2;
         for host in 0..*count {
-            if rng.permille(ISSUE_PERMILLE) {
+            if rng.permille(ISSUE_PERMILLE) || self.users.hurries() {
                 let block = (first + rng.index(2)) % BLOCKS;
                 (0..rng.within(1, 2)).for_each(|_| hosts.issue(host, *rng.pick(&Workload::ALL), block));
             }
@@ -339,7 +385,7 @@ impl World {
                 break;
             }
         }
-        while self.initiators.hosts.receive(path) {}
+        while self.initiators.hosts.receive(now, path) {}
         Ok(())
     }
 

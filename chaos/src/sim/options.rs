@@ -442,7 +442,8 @@ impl Options {
     fn use_snapshots(&mut self) {
         use Focus::{Instants, Merges, Mixed};
         self.snapshots = true;
-        if self.focus != Mixed {
+        // Remote hosts prescribe their volume.
+        if self.focus != Mixed && !self.initiators {
             let mut volume = self.volumes[0].clone();
             (volume.bytes, volume.blocks_max) = (CHUNK_BYTES * 17 / 16, volume.blocks_max.min(3));
             volume.regions = vec![(0, 12), (u64::from(BLOCKS_PER_CHUNK) - 3, 6)];

@@ -38,7 +38,7 @@ use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::{Ending, Options};
 use super::process::Process;
-use super::world::{Event, World};
+use super::world::{Event, UNTRACKED_ORDER, World};
 use crate::checker::history::{End, OpKind, Violation};
 
 pub(super) const MOVERS: u8 = 2;
@@ -208,8 +208,9 @@ impl World {
 
     /// Gives `order` to the leader, if there is one. The checkers learn its effect from the state.
     pub(super) fn tell_leader(&mut self, order: Order) -> Result<(), Violation> {
-        self.leader_process()
-            .map_or(Ok(()), |leader| self.deliver(leader, Input::Order(0, order)))
+        self.leader_process().map_or(Ok(()), |leader| {
+            self.deliver(leader, Input::Order(UNTRACKED_ORDER, order))
+        })
     }
 
     /// Returns the next command that gives the cluster its trash period or its tenant, or a volume its schedules.

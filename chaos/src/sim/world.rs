@@ -37,6 +37,9 @@ pub(super) const GROWN_BLOCKS: u64 = 6;
 /// After this time a process that has ended by itself is started again.
 const EXIT_PAUSE: Duration = Duration::from_millis(500);
 
+/// The number of each order whose result nobody waits for.
+pub(super) const UNTRACKED_ORDER: usize = usize::MAX;
+
 /// An event in the simulator's schedule.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "most events are of the large kind")]
@@ -578,9 +581,7 @@ impl World {
             Output::LetsGo(id, number) => self.recoveries.seen.hold_ends(process, id, number),
             Output::JobDone { job, .. } if self.options.sets => self.store_set_job(&job)?,
             Output::JobDone { job, lost_bytes } => self.store_job(&job, lost_bytes)?,
-            Output::OrderEnded(_, result) if self.options.schedules || self.options.initiators => {
-                self.note(format_args!("order: {result:?}"))
-            }
+            Output::OrderEnded(UNTRACKED_ORDER, result) => self.note(format_args!("order: {result:?}")),
             Output::OrderEnded(number, result) => self.order_ended(number, result)?,
             Output::Reply { volume, op, result, .. } if self.users.is_reader(volume) => {
                 self.reader_replied(volume, op, result)?

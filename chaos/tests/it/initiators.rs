@@ -1,7 +1,7 @@
 //! Remote hosts in the model and in the simulator (rules NV2, NV4, NV5 and NV7).
 
 use cairn_chaos::model::initiators::{RULES, search};
-use cairn_chaos::sim::swarm::Scenario;
+use cairn_chaos::sim::swarm::{Feature, Scenario};
 
 #[test]
 fn remote_host_model_holds_unless_a_rule_is_omitted() {
@@ -28,4 +28,34 @@ fn remote_hosts_fail_over_race_and_are_denied() {
         "full",
     ]);
     assert_eq!(overrides.assert_passes(report.seed).hash, report.hash);
+}
+
+#[test]
+fn snapshots_are_taken_while_remote_hosts_write_and_holders_change() {
+    let counters = [
+        "host-snapshots-during-writes",
+        "host-snapshots-during-holder-change",
+        "taken-by-holder",
+        "taken-at-rest",
+        "reads",
+        "reads-of-copies",
+        "deleted",
+    ];
+    for features in [&[Feature::Snapshots][..], &[Feature::Snapshots, Feature::ModelStore]] {
+        let overrides = Scenario::Initiators.with(features);
+        let report = overrides.assert_reaches(&counters);
+        assert_eq!(overrides.assert_passes(report.seed).hash, report.hash);
+    }
+}
+
+#[test]
+fn remote_hosts_meet_compression_and_a_faulty_disk() {
+    let reaches =
+        |features: &[Feature], counters: &[&str]| Scenario::Initiators.with(features).assert_reaches(counters);
+    reaches(
+        &[Feature::Compression, Feature::CorruptData, Feature::Scrub],
+        &["blocks-decompressed", "containers-damaged"],
+    );
+    reaches(&[Feature::CorruptStore], &["bad-disk-replaced"]);
+    reaches(&[Feature::RevertedDisk], &["disk-reverted"]);
 }

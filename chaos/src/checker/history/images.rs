@@ -18,7 +18,7 @@ use super::{History, Op, OpKind, Violation};
 use crate::checker::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_in};
 
-const ONE_INSTANT: &str = "a snapshot shows one instant";
+pub(crate) const ONE_INSTANT: &str = "a snapshot shows one instant";
 const NEVER_CHANGES: &str = "a snapshot never changes";
 const CHANGES: &str = "a list of changes has what has changed";
 
@@ -139,6 +139,11 @@ impl History {
             blocks,
             has_changed,
         });
+    }
+
+    /// Returns the blocks of the image that were read.
+    pub fn seen(&self, id: ImageId) -> &BTreeMap<u64, BlockContent> {
+        &self.images.all[id.0].seen
     }
 
     /// Whether all blocks of the image that may have data were read.

@@ -92,7 +92,7 @@ impl World {
             },
             _ if !state.portal.is_open(path) => {}
             HostMessage::Command(op, io) => {
-                let request = VolumeOp::from(io);
+                let request = io.operation(state.portal.volume);
                 let need = RequiredAccess::of(&request, false);
                 if let Some((op, request)) = state.gate.submit(self.meta.now, path, need, (op, request)) {
                     self.start(export, path, op, request);

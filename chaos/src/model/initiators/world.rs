@@ -214,7 +214,7 @@ impl World {
             (Kind::Partition, _) => self.toggle_partition(),
             (Kind::Resume, _) => _ = self.stalled.pop_first(),
             (Kind::Deliver, Some(path)) => _ = self.deliver(path, host),
-            (Kind::Receive, Some(path)) => _ = self.hosts.receive(path),
+            (Kind::Receive, Some(path)) => _ = self.hosts.receive(self.meta.now, path),
             (Kind::Stall | Kind::Deliver | Kind::Receive, None) => {}
             (Kind::Meta, _) => _ = self.call_meta(export),
             (Kind::Timeout, _) => self.time_out(export),
@@ -310,7 +310,7 @@ impl World {
                 .iter()
                 .filter(|(id, it)| it.export == export && !self.stalled.contains(id));
             for path in Vec::from_iter(paths.map(|(id, _)| *id)) {
-                has_worked |= self.deliver(path, 0) | self.hosts.receive(path);
+                has_worked |= self.deliver(path, 0) | self.hosts.receive(self.meta.now, path);
             }
             if !has_worked {
                 return;

@@ -49,6 +49,9 @@ impl World {
         if self.users.rng.permille(if closes { 600 } else { 300 }) {
             self.users.hurried = HURRIED_OPS;
             self.options.ops_max += HURRIED_OPS;
+            if self.options.initiators {
+                self.hurry_hosts()?;
+            }
             for index in self.open_sessions() {
                 let client = self.sessions[index].client;
                 let handle = self.sessions[index].handle;

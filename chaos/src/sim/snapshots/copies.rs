@@ -137,6 +137,9 @@ impl World {
             self.read_copies(node, &mut opened)?;
             self.audit_space(node, &mut opened)?;
         }
+        if self.options.initiators {
+            return self.check_snapshots_of_hosts();
+        }
         self.users
             .taken
             .iter()

@@ -2,15 +2,17 @@
 //!
 //! `deeds` picks the users' actions at random. This file retries each request until the leader responds, and tracks
 //! what the metadata servers commit. `readers` reads snapshots through clients. `copies` inspects the devices and runs
-//! the final checks of such a seed.
+//! the final checks of such a seed. `hosts` checks the snapshots of a volume that remote hosts write.
 
 mod closing;
 mod copies;
 mod deeds;
+mod hosts;
 mod locks;
 mod readers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cairn_api::Code;
@@ -56,6 +58,7 @@ pub(super) enum Turn {
 struct Request {
     order: Order,
     asked: Asked,
+    asked_at: Time,
     is_open: bool,
     /// The snapshots that it still may clone, or roll back to. Indexes of [`Users::taken`].
     sources: Vec<usize>,
@@ -69,6 +72,8 @@ struct Taken {
     cut: Version,
     size_bytes: u64,
     image: ImageId,
+    /// The time from the request to the commit.
+    span: RangeInclusive<Time>,
     /// The snapshots that it descends from, also deleted ones.
     ancestors: Vec<usize>,
     /// Whether a clone or a rollback was asked for. The checker then needs all its content.
@@ -247,6 +252,7 @@ impl World {
         self.users.requests.push(Request {
             order,
             asked,
+            asked_at: self.schedule.now(),
             is_open: true,
             sources,
         });
@@ -376,6 +382,7 @@ impl World {
             return;
         };
         ordered.is_open = false;
+        let span = ordered.asked_at..=now;
         let image = self
             .history
             .taken(now, ordered.asked, volume, size_bytes / BLOCK_BYTES as u64);
@@ -390,6 +397,7 @@ impl World {
             cut,
             size_bytes,
             image,
+            span,
             ancestors,
             is_source: false,
             is_on_devices: false,

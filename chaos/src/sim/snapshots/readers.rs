@@ -10,6 +10,7 @@ use cairn_proto::units::ByteSize;
 
 use super::Users;
 use crate::checker::history::Violation;
+use crate::initiators::BLOCKS;
 use crate::sim::actors::Input;
 use crate::sim::actors::client::{ClientRequest, describe_volume};
 use crate::sim::process::Process;
@@ -50,8 +51,12 @@ impl World {
     /// Runs of blocks that cover all that was ever written within a snapshot's size. None crosses a chunk's end.
     pub(super) fn runs_of(&self, snapshot: usize) -> Vec<Range<u64>> {
         let taken = &self.users.taken[snapshot];
+        let written = match self.options.initiators {
+            true => (0..BLOCKS as u64).collect(),
+            false => self.history.written(taken.volume),
+        };
         let mut runs: Vec<Range<u64>> = Vec::new();
-        for &block in self.history.written(taken.volume).range(..taken.size_bytes / BYTES) {
+        for &block in written.range(..taken.size_bytes / BYTES) {
             let chunk = |block| block / u64::from(BLOCKS_PER_CHUNK);
             match runs.last_mut() {
                 Some(run) if block - run.start < READ_BLOCKS_MAX && chunk(block) == chunk(run.start) => {

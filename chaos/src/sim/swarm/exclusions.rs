@@ -259,11 +259,10 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     Exclusion {
         one: parts![S::Initiators],
         other: parts![
-            F::Recovery, F::Compression, F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Snapshots,
-            F::Space, F::Scans, F::Limits, F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade, F::MissingReplica,
-            F::LastingPartition, F::CorruptData, F::CorruptStore, F::RevertedDisk, F::Outages, F::Scrub,
+            F::Recovery, F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Space, F::Scans, F::Limits,
+            F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade, F::MissingReplica, F::LastingPartition, F::Outages,
         ],
-        reason: Reason::Gap("These scenarios prescribe their cluster, their workload and their faults."),
+        reason: Reason::Gap("These features drive or check ordinary guests, or need the phases of an ordinary seed."),
     },
 ];
 

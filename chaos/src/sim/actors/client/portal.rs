@@ -78,7 +78,7 @@ impl ClientActor {
                     volume: frontend.handle,
                     session: path,
                     op,
-                    request: io.into(),
+                    request: io.operation(id),
                     is_probe: false,
                 };
                 self.core.handle(ctx.now, event);
@@ -204,7 +204,8 @@ impl ClientActor {
             return Some(action);
         };
         match action {
-            Action::Reply { volume, op, result } => {
+            // Other handles belong to the readers of snapshots.
+            Action::Reply { volume, op, result } if volume == frontend.handle => {
                 ctx.out.push(Output::Export(ExportEvent::Completed(
                     op,
                     result.into(),
@@ -212,7 +213,7 @@ impl ClientActor {
                 )));
                 return None;
             }
-            Action::Closed { .. } => {
+            Action::Closed { volume } if volume == frontend.handle => {
                 frontend.is_closing = false;
                 self.open_paths(ctx);
             }

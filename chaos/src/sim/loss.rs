@@ -123,6 +123,7 @@ impl World {
         }
         self.note(format_args!("{}: nodes {nodes:?}", kind.name()));
         self.losses.noticed_at = self.now() + NOTICED_AFTER;
+        self.count_loss_during_change(kind, &nodes);
         let pause = self.span();
         match kind {
             FaultKind::Wiped | FaultKind::Replaced => {

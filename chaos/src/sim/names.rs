@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_proto::ids::{Generation, VolumeId};
+use cairn_meta::state::State;
+use cairn_proto::ids::{ClusterIncarnation, Generation, VolumeId};
 use cairn_proto::limits::LOST_GUESTS_MAX;
 use cairn_testkit::rng::Rng;
 
@@ -41,6 +42,8 @@ pub(super) struct Names {
     pub(super) guests: Vec<Named>,
     /// The session that was served under each grant.
     served: BTreeMap<VolumeId, BTreeMap<Generation, usize>>,
+    /// The incarnation of the metadata in which each guest was last served, and the session of that time.
+    last_served: BTreeMap<usize, (ClusterIncarnation, usize)>,
 }
 
 impl Names {
@@ -49,6 +52,7 @@ impl Names {
             rng: Rng::stream(seed, "returns"),
             guests: Vec::new(),
             served: BTreeMap::new(),
+            last_served: BTreeMap::new(),
         }
     }
 
@@ -152,8 +156,28 @@ impl World {
         Ok(())
     }
 
+    /// Counts the first operation after a recovery of the metadata, of each guest that was also served before it.
+    fn count_service_after_recovery(&mut self, session: usize) {
+        let state = self.newest_state().filter(|state| !state.is_recovering());
+        let (Some(guest), Some(incarnation)) = (self.names.guests.get(session), state.map(State::incarnation)) else {
+            return;
+        };
+        let before = self
+            .names
+            .last_served
+            .insert(guest.first_session, (incarnation, session));
+        if let Some((_, former_session)) = before.filter(|(former, _)| *former < incarnation) {
+            let name = match session == former_session {
+                true => "named-guest-stays-through-recovery",
+                false => "named-guest-reconnects-across-recovery",
+            };
+            *self.faulting.counts.entry(name).or_default() += 1;
+        }
+    }
+
     /// An operation was done under this grant. No other guest may have been served between two grants of one guest.
     pub(super) fn check_guest(&mut self, session: usize, generation: Generation) -> Result<(), Violation> {
+        self.count_service_after_recovery(session);
         let Some(guest) = self
             .names
             .guests

@@ -173,6 +173,18 @@ impl World {
         Ok(())
     }
 
+    /// Counts the fault `kind` on `nodes`, if it destroys an in-sync replica of a volume whose change is in progress.
+    pub(super) fn count_loss_during_change(&mut self, kind: FaultKind, nodes: &[u8]) {
+        let is_hit = |group: &Group| nodes.iter().any(|it| group.in_sync.contains(&self.setup.device(*it)));
+        let is_change_hit = self.newest_state().is_some_and(|state| {
+            let mut groups = state.changing_volumes().flat_map(|id| state.groups_of(id));
+            groups.any(|(_, group)| is_hit(group))
+        });
+        if is_change_hit && !matches!(kind, FaultKind::Swapped | FaultKind::NodeBack) {
+            *self.faulting.counts.entry("device-lost-during-change").or_default() += 1;
+        }
+    }
+
     /// Waits until all changes have finished. The operator takes back those for which the cluster has no place.
     pub(super) fn finish_replica_changes(&mut self) -> Result<(), Violation> {
         if self.changes.highest_quorum.is_empty() {

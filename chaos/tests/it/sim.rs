@@ -79,6 +79,24 @@ fn replica_changes_are_verified_and_finish() {
 }
 
 #[test]
+fn device_is_lost_during_a_replica_change() {
+    let overrides = Overrides::only(
+        &[Scenario::DeviceLoss, Scenario::RacingLoss],
+        &[Feature::ReplicaChanges],
+    );
+    overrides.assert_reaches(&["device-lost-during-change"]);
+}
+
+#[test]
+fn named_guests_are_served_through_a_recovery() {
+    let overrides = Scenario::Mixed.with(&[Feature::Recovery, Feature::NamedGuests]);
+    overrides.assert_reaches(&[
+        "named-guest-stays-through-recovery",
+        "named-guest-reconnects-across-recovery",
+    ]);
+}
+
+#[test]
 fn metadata_is_recovered_from_each_source() {
     let counters = [
         "recover-nothing",

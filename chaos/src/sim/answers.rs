@@ -16,10 +16,10 @@ use super::process::Process;
 use super::world::{Event, Session, SessionPhase, World};
 use crate::checker::history::{OpKind, OpNumber, Violation};
 
-/// Time between an answer and the next operation of a guest that a play is about, at the most.
+/// Maximum pause between two operations of a guest that takes part in a scripted scenario (a play).
 const AIMED_THINK: Duration = Duration::from_millis(4);
 
-/// How often a guest that moves looks whether it may begin.
+/// Interval at which a migrating guest checks whether it may begin at its target.
 const HAND_OVER_LOOK: Duration = Duration::from_millis(1);
 
 impl World {
@@ -29,7 +29,7 @@ impl World {
         self.sessions.get_mut(index)
     }
 
-    /// A client begins to use a volume; the index of the session.
+    /// Lets `client` open `volume`. Returns the index of the new session.
     pub(super) fn open(&mut self, client: u8, volume: usize) -> Result<usize, Violation> {
         let index = self.sessions.len();
         let number = u32::try_from(index).expect("few sessions");
@@ -67,7 +67,7 @@ impl World {
         Ok(index)
     }
 
-    /// A client stops using a volume in order.
+    /// Lets the client of session `index` close its volume cleanly.
     pub(super) fn close(&mut self, index: usize) -> Result<(), Violation> {
         let now = self.now();
         let session = &mut self.sessions[index];
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Begins an operation.
+    /// Records the operation `plan` in the history, and submits it in session `index`.
     pub(super) fn submit(&mut self, index: usize, plan: Plan) -> Result<(), Violation> {
         let now = self.now();
         let session = &mut self.sessions[index];
@@ -237,7 +237,7 @@ impl World {
                 };
                 debug_assert!(plan.kind != OpKind::Read || matches!(reply, VolumeReply::Read(_)));
                 self.history.done(now, number, generation, bytes)?;
-                // A flush is answered at once, also while another attachment follows: what was answered is durable.
+                // A flush completes at once, even during a take-over, because all acknowledged writes are durable.
                 if !plan.is_flush() {
                     self.check_guest(index as usize, generation)?;
                     self.device_lives(index as usize, number);
@@ -274,7 +274,7 @@ impl World {
         Ok(())
     }
 
-    /// An operation ended with an error: was that allowed?
+    /// Checks that operation `number` was allowed to fail with `error`.
     fn refused(&mut self, index: usize, number: OpNumber, error: VolumeError) -> Result<(), Violation> {
         if error == VolumeError::Damaged && self.awaits_late_replica(number) && !self.may_be_damaged(number) {
             self.count_error_until_return(INTACT_REPLICA_REPLACED);
@@ -337,7 +337,7 @@ impl World {
         }
     }
 
-    /// The last generation of a volume that meta has granted, whether anybody heard of it or not.
+    /// Returns the last generation that the metadata servers have granted for volume `id`, even if no client knows it.
     fn last_granted(&self, id: VolumeId) -> Option<Generation> {
         let running = self.slots.values().filter_map(|slot| match slot.actor.as_ref()? {
             Actor::Meta(meta) => Some(meta.state()),

@@ -33,12 +33,14 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
 
 /// Interval at which the operator looks at the faulty disk.
 const TEND_INTERVAL: Duration = Duration::from_secs(2);
-/// Earlier states of the disk that are kept.
+/// Maximum number of earlier states of the disk that are kept for a revert.
 const IMAGES_MAX: usize = 8;
-/// Longer than any node is away. A wait for a device ends after `rebuild_after`, and may then lose a write.
+/// The setting `rebuild-after` in seeds with corruption. It is longer than any absence of a node, because a wait for a
+/// device ends after this time, and may then lose a write.
 const REBUILD_AFTER: Duration = Duration::from_secs(90);
 
-/// Bits that flip just before a volume is lowered to a single replica, among so many of the last blocks written.
+/// Number of bits that flip in the last `RECENT_BLOCKS` written blocks, just before a volume is lowered to a single
+/// replica.
 const LATENT_FLIPS: usize = 16;
 const RECENT_BLOCKS: usize = 64;
 /// Time for which guests are idle after these flips, so that their reads do not repair the damage before the lowering.
@@ -169,7 +171,7 @@ impl World {
         self.options.has_bad_disk() && self.disks[usize::from(node)].has_lied()
     }
 
-    /// Puts an empty device in the place of the faulty one, whose node does not run. The new one is as bad.
+    /// Replaces the faulty device, whose node must not run, with an empty one. Later faults hit the new device too.
     pub(super) fn replace_bad_disk(&mut self) {
         let node = self.victim();
         self.note(format_args!("the disk of node-{node} is replaced"));

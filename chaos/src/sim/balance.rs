@@ -19,13 +19,13 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// Virtual time in which balancing must end, once all is well.
+/// Virtual time in which balancing must end, once all faults have ended.
 const BALANCE_BOUND: Duration = Duration::from_secs(600);
-/// For so long nothing may move then. It covers the wait for devices that have just started.
+/// Time without a move after which balancing counts as finished. It covers the wait for devices that have just started.
 const QUIET: Duration = Duration::from_secs(25);
-/// The same where replicas may still move apart, which they do after a minute.
+/// Replaces `QUIET` if there are racks, because the leader moves replicas apart only after a minute.
 const QUIET_WITH_RACKS: Duration = Duration::from_secs(80);
-/// The first groups of the first volumes have a size that counts.
+/// Number of groups of each volume that get a fictitious size.
 pub(super) const SIZED_GROUPS: u8 = 3;
 const UNIT_BYTES: u64 = 1 << 20;
 
@@ -35,7 +35,7 @@ pub struct Sizes {
     pub(super) seed: u64,
     /// The number of groups of each of the first volumes, up to [`SIZED_GROUPS`].
     pub(super) groups: [u8; 3],
-    /// Nodes name so many racks, though volumes ask only for distinct hosts.
+    /// Number of racks that the nodes report. Volumes still require only distinct hosts.
     pub(super) racks: u8,
 }
 
@@ -64,7 +64,7 @@ impl Sizes {
         all * [5, 5, 7, 12][(mix(self.seed ^ (u64::from(device.uuid.0[15]) << 48)) % 4) as usize] / 4
     }
 
-    /// What a device holds when the moves under way are over.
+    /// Returns the bytes that `device` will hold once the moves in progress have ended.
     fn on(&self, state: &State, device: &DeviceId) -> u64 {
         let stays = |group: &Group| match &group.moving {
             Some(moving) if moving.from == *device => false,
@@ -75,7 +75,7 @@ impl Sizes {
     }
 }
 
-/// How many other replicas of the group would be lost together with one on `device`: in its rack, and on its host.
+/// Counts the members other than `leaving` that share a rack with `device`, and those that share its host.
 fn shared_fate(state: &State, group: &Group, leaving: &DeviceId, device: &DeviceId) -> [usize; 2] {
     let domain = |id: &DeviceId| state.nodes().get(&state.devices()[id].node).map(|node| &node.domain);
     let others = group
@@ -105,7 +105,7 @@ fn is_less_safe(state: &State, group: &Group, from: &DeviceId, to: &DeviceId) ->
     after[0] > before[0] || after[1] > before[1]
 }
 
-/// What is wrong with a move for the sake of space, which a leader proposes from this state.
+/// Describes the fault of a balancing move that the leader proposes in `state`, if it has one.
 pub(super) fn judge_move(state: &State, sizes: &Sizes, command: &MoveMember) -> Option<String> {
     let MoveMember {
         volume,
@@ -130,7 +130,7 @@ pub(super) fn judge_move(state: &State, sizes: &Sizes, command: &MoveMember) -> 
 }
 
 impl World {
-    /// An operator gives some device another weight.
+    /// Lets the operator change the weight of a random device.
     pub(super) fn reweight(&mut self) -> Result<(), Violation> {
         *self.faulting.counts.entry("reweighted").or_default() += 1;
         let node = self.faulting.rng.below(self.options.nodes.into()) as u8;
@@ -146,8 +146,7 @@ impl World {
         )
     }
 
-    /// Once all is well, balancing ends without passing any placement twice, and leaves no move that would clearly
-    /// help.
+    /// Checks that balancing ends after the faults, does not go in circles, and omits no move that would clearly help.
     pub(super) fn come_to_balance(&mut self) -> Result<(), Violation> {
         let Some(sizes) = self.options.sizes else { return Ok(()) };
         let quiet = if sizes.racks.max(self.options.racks) > 0 {

@@ -11,47 +11,47 @@ use crate::batch::{Seeds, Tally, run_seeds};
 /// Aggregated results of a batch of simulator seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
-    /// Seeds that ran.
+    /// Number of seeds that have run.
     pub seeds: u64,
-    /// Those that failed, in order.
+    /// The reports of the failed seeds, in the order of the seeds.
     pub failed: Vec<Report>,
-    /// The scenarios and features that they had.
+    /// The scenarios and features that the seeds have drawn.
     pub census: Census,
-    /// Operations called.
+    /// Number of operations that guests have submitted.
     pub ops: u64,
-    /// Operations done.
+    /// Number of operations that have succeeded.
     pub done: u64,
-    /// Events.
+    /// Number of events in the traces.
     pub events: u64,
-    /// Frames.
+    /// Number of frames that have arrived.
     pub frames: u64,
-    /// Replicas that went through a coordinator.
+    /// Number of repair and resync copies that went through a coordinator.
     pub copies: u64,
-    /// Replicas that went from node to node.
+    /// Number of repair and resync copies that went directly from node to node.
     pub fetched: u64,
-    /// Sessions.
+    /// Number of sessions, each of which is one client's use of one volume.
     pub sessions: u64,
-    /// Acknowledged writes that were looked for on their devices at once.
+    /// Number of acknowledged writes whose durability on a quorum was checked at once.
     pub probes: u64,
-    /// Blocks checked.
+    /// Number of blocks whose history was checked.
     pub blocks: u64,
-    /// Faults, by kind.
+    /// Number of faults and other counted events, by name.
     pub faults: BTreeMap<&'static str, u64>,
-    /// What was done with snapshots, by kind.
+    /// Number of snapshot operations, by kind.
     pub snapshots: BTreeMap<&'static str, u64>,
     /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
-    /// Seeds that have reached each coverage mark.
+    /// Number of seeds that have reached each coverage mark.
     pub marks: BTreeMap<&'static str, u64>,
-    /// Seeds that have used each excuse.
+    /// Number of seeds that have used each excuse.
     pub excuses: BTreeMap<&'static str, u64>,
-    /// Errors that guests got, by kind.
+    /// Number of errors that guests have received, by kind.
     pub errors: BTreeMap<String, u64>,
-    /// Virtual time.
+    /// Virtual time of all seeds, in milliseconds.
     pub virtual_ms: u64,
-    /// CPU time of all seeds.
+    /// CPU time of all seeds, in microseconds.
     pub cpu_us: u64,
-    /// That of the dearest seed, and which it was.
+    /// The highest CPU time of one seed in microseconds, and that seed.
     pub dearest: (u64, u64),
 }
 
@@ -109,7 +109,7 @@ pub fn run_batch(seeds: Seeds, overrides: &Overrides, progress: impl FnMut(&Tota
     totals
 }
 
-/// Seeds that [`Overrides::assert_reaches`] tries at the most.
+/// Maximum number of seeds that [`Overrides::assert_reaches`] tries.
 const REACH_SEEDS_MAX: u64 = 400;
 
 impl Overrides {

@@ -17,8 +17,8 @@ use super::world::World;
 use crate::checker::history::{End, Op, OpKind, Violation};
 
 impl World {
-    /// Such groups, with the nodes of `I` that are left. Empty while some metadata server can't be looked at.
-    /// Only devices that are lost while others are being ejected can bring that about.
+    /// Returns the groups that can no longer be served, each with its remaining in-sync nodes. Only the loss of a
+    /// device during the ejection of another can cause this. Empty while a metadata server is down.
     pub(super) fn beyond_help(&self) -> BTreeMap<GroupId, Vec<u8>> {
         if !self.options.race {
             return BTreeMap::new();
@@ -55,7 +55,7 @@ impl World {
             let needed = usize::from(needed);
             let others = group.joining.iter().chain(&group.stale);
             let mut others = others.filter_map(|member| self.setup.node_of(member));
-            // One at a time can stand in, beside those that have everything.
+            // Only one device at a time can stand in, and only beside a member that has all data.
             let can_be_helped = !left.is_empty() && left.len() + 1 >= needed;
             let helped = can_be_helped && (others.any(|node| !is_missing(node)) || self.places(state, &left) >= needed);
             if left.len() < needed && !helped {
@@ -65,7 +65,7 @@ impl World {
         short
     }
 
-    /// Who was to come back when all is well without it comes back now, if a group can't do without.
+    /// Brings the absent nodes back early, if a group can't be served without them.
     pub(super) fn call_back_who_is_needed(&mut self) {
         let short = self.groups_short_of(|node| self.losses.holds(Process::Node(node)));
         if !short.is_empty() {
@@ -84,7 +84,7 @@ impl World {
         self.make_room()
     }
 
-    /// The group of a block of a volume.
+    /// Returns the group that stores `block` of `volume`.
     pub(super) fn group_at(&self, volume: usize, block: u64) -> GroupId {
         let created = &self.volumes[volume].created;
         let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// Whether an operation needs such a group, of its volume or of an origin.
+    /// Whether `op` needs a group of `beyond`, in its own volume or in an origin.
     pub(super) fn can_not_end(&self, beyond: &BTreeMap<GroupId, Vec<u8>>, volume: usize, op: &Op) -> bool {
         let line = self.history.line_of(self.volumes[volume].created.id);
         !beyond.is_empty()
@@ -104,7 +104,8 @@ impl World {
             })
     }
 
-    /// Whatever was acknowledged in these groups is on a device of `I` that is left, if there is one.
+    /// Checks that each acknowledged write to a group that can't be served is on a remaining in-sync device, if there
+    /// is one.
     pub(super) fn check_survivors(&mut self) -> Result<(), Violation> {
         let beyond = self.beyond_help();
         if beyond.is_empty() {

@@ -11,22 +11,22 @@ use super::msg::{Answer, Msg, Request};
 const ATTEMPT: Duration = Duration::from_millis(700);
 /// How long all attempts of a call may take.
 const DEADLINE: Duration = Duration::from_secs(8);
-/// The pause after a member that can't help.
+/// Pause before the next attempt, after a server could not handle the call.
 const PAUSE: Duration = Duration::from_millis(40);
 /// The pause while the metadata is being recovered.
 const LONG_PAUSE: Duration = Duration::from_millis(400);
 
-/// Attempts of one call are told apart by the low bits of the number that travels, so that the answer to one that was
-/// given up is not taken for that to a later one.
+/// Number of low bits of a message's id that count the attempts of its call. They prevent a late response from being
+/// taken for the response to a later attempt.
 const ATTEMPT_BITS: u32 = 8;
 
 struct Pending {
     request: Request,
     attempt: u64,
     deadline: Time,
-    /// When the attempt is given up, or, between two attempts, the next one is made.
+    /// The timeout of the attempt in flight, or during a pause the start of the next attempt.
     due: Time,
-    /// Between two attempts.
+    /// Whether the call is in the pause between two attempts.
     paused: bool,
 }
 
@@ -42,8 +42,8 @@ pub struct Caller {
 pub type Ended = (u64, Option<Answer>);
 
 impl Caller {
-    /// A caller of these many metadata servers. `first_id` is above all that an earlier run of the process used, so
-    /// that answers to its calls are not taken for others.
+    /// Creates a caller of `members` metadata servers. `first_id` must exceed the ids of all earlier runs of the
+    /// process, so that responses to their calls are ignored.
     pub fn new(members: u8, first_id: u64) -> Caller {
         Caller {
             members,
@@ -53,7 +53,7 @@ impl Caller {
         }
     }
 
-    /// Starts a call; its number.
+    /// Starts a call, and returns its number.
     pub fn call(&mut self, now: Time, request: Request, out: &mut Vec<(u8, Msg)>) -> u64 {
         self.next_id += 1;
         let id = self.next_id;
@@ -74,7 +74,7 @@ impl Caller {
         id >> ATTEMPT_BITS
     }
 
-    /// An answer came. `Some` if it ends the call.
+    /// Handles a response. Returns the call's outcome if the response ends it.
     pub fn answered(&mut self, now: Time, id: u64, answer: Answer) -> Option<Ended> {
         let (id, attempt) = (id >> ATTEMPT_BITS, id & ((1 << ATTEMPT_BITS) - 1));
         let pending = self.pending.get_mut(&id).filter(|pending| pending.attempt == attempt)?;
@@ -104,7 +104,7 @@ impl Caller {
         }
     }
 
-    /// When something is due.
+    /// Returns the time at which `handle_timeout` must be called next.
     pub fn timeout(&self) -> Option<Time> {
         self.pending
             .values()
@@ -112,7 +112,7 @@ impl Caller {
             .min()
     }
 
-    /// Tries again what is due; the calls that are given up.
+    /// Retries the calls that are due, and returns those that have passed their deadline.
     pub fn handle_timeout(&mut self, now: Time, out: &mut Vec<(u8, Msg)>) -> Vec<Ended> {
         let mut ended = Vec::new();
         let due: Vec<u64> = self

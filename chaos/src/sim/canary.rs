@@ -36,15 +36,15 @@ const GENERAL: &[Scenario] = &[
 /// Result of searching for a seed that exposes one planted bug.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// The seed that has shown it; `None` if none has.
+    /// The seed that has exposed the bug, or `None` if none has.
     pub seed: Option<u64>,
-    /// Whether that seed passes without the bug. Otherwise it has found a real one.
+    /// Whether that seed passes without the planted bug. If not, the seed has found a real bug.
     pub is_cause: bool,
     /// How many seeds were run with the bug.
     pub tried: u64,
-    /// What was broken.
+    /// The promise that the seed has broken.
     pub promise: &'static str,
-    /// CPU time.
+    /// CPU time of the search.
     pub cpu: Duration,
 }
 

@@ -22,7 +22,8 @@ pub fn true_unix_ms(world: Time) -> u64 {
 }
 
 impl Clock {
-    /// Starts at `origin_nanos` when the world starts, and is `drift_ppm` millionths too fast.
+    /// Creates a clock that reads `origin_nanos` at the start of the simulation, and runs `drift_ppm` millionths too
+    /// fast.
     pub fn new(origin_nanos: u64, drift_ppm: i64) -> Clock {
         assert!(drift_ppm.abs() < 100_000, "drift of {drift_ppm} ppm");
         Clock {
@@ -48,12 +49,12 @@ impl Clock {
         (true_unix_ms(world) + self.skipped_ms).saturating_add_signed(self.wall_error_ms)
     }
 
-    /// From now on it shows so much more.
+    /// Advances the clock by `span` at once.
     pub fn jump(&mut self, span: Duration) {
         self.origin_nanos += u64::try_from(span.as_nanos()).expect("jumps are short");
     }
 
-    /// What it shows at a world time.
+    /// Returns the clock's reading at the virtual time `world`.
     pub fn local(&self, world: Time) -> Time {
         let nanos = i128::from(world.as_nanos());
         let drifted = nanos + (nanos * i128::from(self.drift_ppm)).div_euclid(1_000_000);
@@ -61,13 +62,13 @@ impl Clock {
         Time::from_nanos(self.origin_nanos + drifted)
     }
 
-    /// The first world time at which it shows at least `local`.
+    /// Returns the first virtual time at which the clock reads at least `local`.
     pub fn world(&self, local: Time) -> Time {
         let since = i128::from(local.as_nanos().saturating_sub(self.origin_nanos));
         let rate = i128::from(1_000_000 + self.drift_ppm);
         let nanos = (since * 1_000_000 + rate - 1) / rate;
         let mut world = Time::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        // Rounding may leave it a nanosecond short.
+        // Rounding may leave the result a nanosecond too early.
         while self.local_saturating(world) < local && world < Time::MAX {
             world = Time::from_nanos(world.as_nanos() + 1);
         }

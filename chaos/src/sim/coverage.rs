@@ -15,7 +15,7 @@ use super::swarm::{Feature as F, Overrides, Scenario as S};
 use super::trace::Keep;
 use crate::batch::{Seeds, Tally, run_seeds};
 
-/// Seeds that are run for one mark at the most.
+/// Maximum number of seeds that are run to reach one mark.
 const AIMED_SEEDS_MAX: u64 = 600;
 
 /// The marks and pairs that no run has reached, and the runs that have broken a promise.

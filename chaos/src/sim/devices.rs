@@ -27,28 +27,29 @@ use super::world::{SessionPhase, World};
 use crate::checker::history::{OpKind, OpNumber, Violation};
 use crate::checker::pattern::SECTORS_PER_BLOCK;
 
-/// More sessions than any seed has.
+/// An upper bound on the number of sessions in a seed.
 const SESSIONS_MAX: usize = 4096;
 /// The setting `dead-after`.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// A guest lives for sure if it was never silent for so long. The rest of `DEAD_AFTER` is for late heartbeats.
+/// A guest that was never silent for this long must count as alive. The rest of `DEAD_AFTER` allows for late
+/// heartbeats.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 /// A guest that has written within this time must keep its disk from a VM (D10). The rest of the 20 s is for reports
 /// that come late.
 const VM_SILENCE_MIN: Duration = Duration::from_secs(5);
-/// Share of the new guests that are such VMs.
+/// Share of the new guests that are VMs to which rule D10 applies, per thousand.
 const VM_PERMILLE: u32 = 150;
-/// How long a migration copies memory, and how long its source stays afterwards, at the most.
+/// Maximum time for which a migration copies memory, and for which its source stays afterwards.
 const MIGRATION_STEP: Duration = Duration::from_millis(2500);
 
 /// State of a guest that is a block device. The guest is identified by its first session.
 struct Device {
-    /// `Resumed` once the kernel has the device.
+    /// The device's plug policy. It becomes `Resumed` once the kernel has the device.
     plug: PlugPolicy,
     is_forced: bool,
     /// The first guest of its VM, if that VM can be migrated.
     family: Option<usize>,
-    /// The session from which it is migrated.
+    /// The session from which the guest is migrated, if it is a target.
     source: Option<usize>,
     has_written: bool,
     has_followed: bool,
@@ -68,7 +69,7 @@ struct Seen {
     incarnation: ClusterIncarnation,
     /// The last guest that had the disk.
     last: Option<usize>,
-    /// Its last sign of life, and whether meta may have believed it dead at some time in this turn.
+    /// Time of that guest's last sign of life.
     alive_at: Time,
     was_silent: bool,
     /// The longest time without a sign of life in this turn.
@@ -78,13 +79,13 @@ struct Seen {
 pub(super) struct Devices {
     rng: Rng,
     forced_permille: u32,
-    /// Without them, a suspended device often finds its disk again.
+    /// Whether rival guests are started. Without rivals, a suspended device often gets its disk back.
     has_rivals: bool,
     all: BTreeMap<usize, Device>,
-    /// By session.
+    /// The last reported state of each block device, by session.
     states: BTreeMap<usize, DeviceState>,
 
-    /// By the session of the source.
+    /// The migrations in progress, by the session of their source.
     migrations: BTreeMap<usize, Migration>,
     /// Operations that may have been done as probes.
     probes: BTreeSet<OpNumber>,
@@ -152,7 +153,7 @@ fn owner_in(record: &Guests) -> Option<usize> {
     described.or_else(|| (0..SESSIONS_MAX).find(|it| GuestName::of_id(&format!("guest-{it}")) == owner.name))
 }
 
-/// The platform.
+/// The actions of the platform that runs the block devices.
 impl World {
     pub(super) fn begin_devices(&mut self) -> Result<(), Violation> {
         if !self.options.devices {
@@ -186,7 +187,7 @@ impl World {
         *self.faulting.counts.entry(what).or_default() += 1;
     }
 
-    /// While the faults last, most new guests are block devices. The target of a migration over vhost-user is none.
+    /// Makes most new guests block devices, while the faults last. The target of a vhost-user migration is never one.
     pub(super) fn plug(&mut self, session: usize) -> Result<(), Violation> {
         let devices = &mut self.devices;
         let named = &mut self.names.guests[session];
@@ -245,7 +246,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether it is a target whose VM has not run yet. Every third VM writes nothing while its source stays.
+    /// Whether `session` is a migration target whose VM does not run yet. Every third VM writes nothing while its
+    /// source stays.
     fn awaits_memory(&self, session: usize) -> bool {
         let guest = self.names.guests[session].first_session;
         self.devices.migrations.iter().any(|(source, it)| {
@@ -258,7 +260,7 @@ impl World {
         })
     }
 
-    /// What the guest does in place of this plan.
+    /// Adapts `plan` to the state of the session's block device. Returns `None` if the guest can't submit anything now.
     pub(super) fn plan_of_device(&mut self, session: usize, plan: Plan) -> Option<Plan> {
         let Some(plug) = self.device_of(session).map(|device| device.plug) else {
             return Some(plan);
@@ -330,7 +332,7 @@ impl World {
         Ok(())
     }
 
-    /// Its host stands still for so long that nodes drop its connections, and meta believes it dead.
+    /// Freezes `client` for so long that nodes drop its connections, and the metadata servers consider it dead.
     fn suspend(&mut self, client: Process) {
         let Some(slot) = self.slots.get_mut(&client).filter(|slot| slot.frozen == 0) else {
             return;
@@ -342,7 +344,7 @@ impl World {
         self.later(span, Strike::Thaw(client));
     }
 
-    /// The last reads of a seed must be no probes.
+    /// Ends the sessions that only follow a holder, because the final reads of a seed must not be probes.
     pub(super) fn end_followers(&mut self) {
         let following = self
             .devices
@@ -355,7 +357,7 @@ impl World {
     }
 }
 
-/// The checkers.
+/// The checks of the rules for block devices.
 impl World {
     pub(super) fn device_told(&mut self, session: usize, state: &DeviceState) -> Result<(), Violation> {
         self.devices.states.insert(session, state.clone());
@@ -423,14 +425,14 @@ impl World {
         )
     }
 
-    /// An operation was done under an attachment.
+    /// Records the completed operation `number` as a sign of life of the session's guest.
     pub(super) fn device_lives(&mut self, session: usize, number: OpNumber) {
         let now = self.now();
         let op = self.history.op(number);
         let Some(seen) = self.devices.seen.get_mut(&op.volume) else {
             return;
         };
-        // Meta gives a guest up with a write quorum that it takes for lost.
+        // The servers also give a guest up if they consider a write quorum lost, which a short `rebuild_after` allows.
         if op.kind == OpKind::Write
             && self.options.rebuild_after > self.options.faulty
             && seen.last == Some(self.names.guests[session].first_session)

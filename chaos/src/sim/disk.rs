@@ -16,15 +16,15 @@ use cairn_testkit::rng::Rng;
 use super::options::DiskOptions;
 use crate::checker::pattern::{Content, content_of};
 
-/// Places of recent writes that a disk remembers, as targets for faults.
+/// Number of recently written places that a disk remembers, as targets for faults.
 const WRITTEN_MAX: usize = 4096;
 
 /// Failure rates of a simulated disk, per thousand operations.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct DiskErrors {
-    /// Reads.
+    /// Failed reads, per thousand.
     pub reads: u32,
-    /// Writes and flushes.
+    /// Failed writes and flushes, per thousand.
     pub writes: u32,
 }
 
@@ -41,31 +41,32 @@ pub enum Lie {
 
 /// A simulated disk, with its timing and current faults. It survives restarts of the process that uses it.
 pub struct Disk {
-    /// What is stored.
+    /// The content of the disk, and its operations in flight.
     pub device: MemoryDevice,
-    /// How many reads it was given.
+    /// Number of reads submitted so far.
     pub reads: u64,
     /// The places to which containers were written. Some hold other blocks by now.
     pub container_places: BTreeSet<DeviceBlock>,
     options: DiskOptions,
     rng: Rng,
     prng: Prng,
-    /// Until then it moves the blocks of earlier operations.
+    /// The time until which the disk transfers the blocks of earlier operations.
     busy_until: Time,
     slow: u32,
     stuck: u32,
-    /// Completions that came while it was stuck.
+    /// The operations that would have completed while the disk was stuck.
     held: Vec<DiskToken>,
-    /// Operations that the device does not end before it is told to, though it ends later ones.
+    /// The operations that do not complete before `let_go`, although later ones do.
     kept_back: Vec<DiskToken>,
-    /// Those of them that have taken their time.
+    /// The operations of `kept_back` whose latency has passed.
     overdue: Vec<DiskToken>,
     errors: DiskErrors,
     /// The places of recent writes, the oldest first.
     pub written: VecDeque<DeviceBlock>,
-    /// How it lies about the next write of a guest's content, or if true, about the next write without any.
+    /// The fault that awaits the next write: of the store's own blocks if the flag is set, and otherwise of a guest's.
     lie: Option<(Lie, bool)>,
-    /// The place whose content the next read of a guest's block returns, or if true, the next read of another block.
+    /// The place whose content the next read returns: of the store's own blocks if the flag is set, and otherwise of a
+    /// guest's.
     misdirected_read: Option<(DeviceBlock, bool)>,
     /// The wrong content that the next read of each of these blocks returns, unless it is written first.
     misread_blocks: BTreeMap<DeviceBlock, [u8; BLOCK_BYTES]>,
@@ -73,28 +74,28 @@ pub struct Disk {
     bad_blocks: BTreeSet<DeviceBlock>,
     /// Whether a fault may have hit the store's own blocks.
     lied: bool,
-    /// Whether it has dropped a write that it had completed, or a part of one.
+    /// Whether the disk has dropped all or part of a write that it had reported as complete.
     pub has_lost_write: bool,
-    /// Whether a fault may have cost it commits, or has cost those of a disk that it has replaced.
+    /// Whether a fault may have destroyed commits on this disk, or on a disk that it has replaced.
     pub may_have_lost_commits: bool,
-    /// Whether its store has refused it, or has given up.
+    /// Whether the store has refused the disk, or has given up on it.
     pub is_unusable: bool,
-    /// When it last returned to an earlier state.
+    /// Time of the disk's last return to an earlier state.
     pub reverted_at: Option<Time>,
-    /// Whether its reads were ever made to fail.
+    /// Whether a fault has ever made reads of the disk fail.
     pub had_read_errors: bool,
-    /// Contents of guests that it was made to lose.
+    /// The blocks of guests that faults have damaged or lost.
     pub harmed: Vec<Content>,
     /// The last commit that its store has made durable, as far as the store knows.
     pub durable_commit: CommitSeq,
-    /// Whether an operation of the process that uses it now has failed.
+    /// Whether an operation has failed during the current run of the node.
     hurt: bool,
-    /// The same for the process before.
+    /// Whether an operation has failed during the previous run of the node.
     pub was_hurt: bool,
 }
 
 impl Disk {
-    /// An empty device.
+    /// Creates an empty disk.
     pub fn new(options: DiskOptions, mut rng: Rng) -> Disk {
         let geometry = DiskGeometry {
             blocks: options.bytes / BLOCK_BYTES as u64,
@@ -132,13 +133,13 @@ impl Disk {
         }
     }
 
-    /// Puts an operation of so many blocks in line. Returns when its latency begins.
+    /// Queues the transfer of `blocks` blocks. Returns the time at which the operation's latency begins.
     pub fn line_up(&mut self, now: Time, blocks: u32) -> Time {
         self.busy_until = self.busy_until.max(now) + self.options.block_time * blocks;
         self.busy_until
     }
 
-    /// Takes an operation; how long it will take.
+    /// Submits `op`. Returns its token and its latency.
     pub fn submit(&mut self, op: DiskOp) -> (DiskToken, Duration) {
         let token = op.token();
         let mean = match &op {
@@ -156,7 +157,7 @@ impl Disk {
             for (place, block) in blocks {
                 self.bad_blocks.remove(&DeviceBlock(place));
                 self.misread_blocks.remove(&DeviceBlock(place));
-                // Zeroes that are written ahead would displace all else.
+                // Blocks that are zeroed ahead are not recorded, because they would displace all others.
                 if block[..SECTOR_BYTES] != [0; SECTOR_BYTES] {
                     self.written.push_back(DeviceBlock(place));
                 }
@@ -168,7 +169,7 @@ impl Disk {
         (token, self.rng.spread(mean))
     }
 
-    /// An operation has taken its time. `None` while the device is stuck, or keeps this one back.
+    /// Completes an operation whose latency has passed. Returns `None` if the disk is stuck, or keeps this one back.
     pub fn complete(&mut self, token: DiskToken) -> Option<DiskCompletion> {
         if self.kept_back.contains(&token) {
             self.overdue.push(token);
@@ -272,7 +273,7 @@ impl Disk {
         self.misdirected_read = Some((from, of_store));
     }
 
-    /// Makes it lie about the next write with a guest's content, or about the next one without any.
+    /// Applies `lie` to the next write of the store's own blocks if `of_store`, and otherwise of a guest's.
     pub fn lie(&mut self, lie: Lie, of_store: bool) {
         self.lie = Some((lie, of_store));
     }
@@ -391,7 +392,7 @@ impl Disk {
         sizes.max().unwrap_or(self.device.geometry().blocks)
     }
 
-    /// Operations fail so often from now on.
+    /// Sets the failure rates of later operations.
     pub fn set_errors(&mut self, errors: DiskErrors) {
         self.errors = errors;
         self.had_read_errors |= errors.reads > 0;
@@ -402,18 +403,18 @@ impl Disk {
         self.errors.reads > 0 || self.errors.writes > 0
     }
 
-    /// Whether an operation of the process that uses it now has failed.
+    /// Whether an operation has failed during the current run of the node.
     pub fn is_hurt(&self) -> bool {
         self.hurt
     }
 
-    /// Its process was killed.
+    /// Handles the death of the node's process. The disk's cache survives.
     pub fn process_killed(&mut self) {
         self.forget_late();
         self.device.process_killed(&mut self.prng);
     }
 
-    /// Its power was cut.
+    /// Cuts the disk's power. Writes that were not flushed may be lost.
     pub fn power_cut(&mut self) {
         self.forget_late();
         self.device.power_cut(&mut self.prng);
@@ -426,18 +427,18 @@ impl Disk {
         self.overdue.clear();
     }
 
-    /// What is under way now does not end until it is let go; what comes later does.
+    /// Keeps the operations in flight from completing until `let_go`. Later operations are not affected.
     pub fn hold_in_flight(&mut self) {
         self.kept_back = self.device.in_flight().map(DiskOp::token).collect();
     }
 
-    /// What was kept back ends; those that would have ended by now are given back, to end at once.
+    /// Releases the operations that were kept back. Returns those whose latency has passed, for the caller to complete.
     pub fn let_go(&mut self) -> Vec<DiskToken> {
         self.kept_back.clear();
         std::mem::take(&mut self.overdue)
     }
 
-    /// Begins or ends being slow.
+    /// Begins or ends one fault that makes the disk slow.
     pub fn slow(&mut self, begin: bool) {
         self.slow = if begin {
             self.slow + 1
@@ -446,7 +447,7 @@ impl Disk {
         };
     }
 
-    /// Begins or ends being stuck; what was held back completes now.
+    /// Begins or ends one fault that makes the disk stuck. After the last one, returns the operations to complete now.
     pub fn stuck(&mut self, begin: bool) -> Vec<DiskToken> {
         self.stuck = if begin {
             self.stuck + 1
@@ -460,7 +461,7 @@ impl Disk {
         }
     }
 
-    /// Nothing is wrong with it any more.
+    /// Ends all temporary faults, and returns the operations to complete now.
     pub fn heal(&mut self) -> Vec<DiskToken> {
         (self.slow, self.stuck) = (0, 0);
         self.disarm();

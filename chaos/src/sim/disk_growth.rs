@@ -12,7 +12,7 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The most blocks that a disk gains at once: more than a page of the free-space map describes.
+/// Maximum number of blocks that a disk gains at once. It exceeds what one page of the free-space map describes.
 const STEP_BLOCKS_MAX: u64 = 40_000;
 /// The share of growths that are followed by a power cut, in seeds that have power cuts.
 const POWER_CUT_PERMILLE: u32 = 500;

@@ -20,30 +20,28 @@ use crate::checker::history::Violation;
 
 /// Virtual time in which replicas must be equal after everything has healed.
 const CONVERGE_BOUND: Duration = Duration::from_secs(120);
-/// The same where nobody holds the volumes: a holder that died is given a minute, and a repair worker that came too
-/// early may have to pause.
+/// Replaces `CONVERGE_BOUND` if no client holds the volumes. A dead holder is given a minute, and a repair worker that
+/// has started too early may have to pause.
 const CONVERGE_UNHELD_BOUND: Duration = Duration::from_secs(420);
-/// Virtual time in which replicas must stand where they should. Meta moves a copy that stands too close to another one
-/// when all who have a part in it were heard of for a minute; it looks every ten seconds and lets two replicas move at
-/// a time, so nine groups take 50 s more. As much again is for the replicas themselves, which those who hold the
-/// volume, or a repair worker, have to make.
+/// Virtual time in which all replicas must be placed correctly. The leader separates two replicas once all nodes
+/// involved have been up for a minute. It checks every ten seconds and allows two moves at a time, so nine groups take
+/// 50 s more. The other half of the bound is for the copying by holders and repair workers.
 const PLACES_BOUND: Duration = Duration::from_secs(220);
-/// It is looked again whether all is well after this time at the most.
+/// Maximum pause between two checks of a goal.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// How long nodes that came back are there before it is looked again.
+/// Time between the return of the absent nodes and the next check.
 const AFTER_RETURN: Duration = Duration::from_secs(12);
 
 /// A convergence condition that the cluster must reach at the end of a seed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Goal {
-    /// Every group has all its members in sync, by meta. What each of them holds is known to who holds the volume.
+    /// The metadata lists all members of each group as in sync. Their content is not compared.
     Members,
-    /// And they hold the same blocks.
+    /// Like `Members`, and all members of a group hold the same blocks.
     Blocks,
-    /// And nobody is about who could say so by himself: meta knows that each volume was given back with all its
-    /// replicas equal.
+    /// Like `Blocks`, and the metadata records that each volume was released with equal replicas.
     Settled,
-    /// Members stand in distinct failure domains, and not on nodes that are to hold nothing, wherever that is possible.
+    /// Members are in distinct failure domains, and not on draining nodes, wherever that is possible.
     Places,
 }
 
@@ -59,7 +57,7 @@ impl Goal {
 }
 
 impl World {
-    /// What becomes of the volumes now.
+    /// Keeps, releases or abandons the volumes, as the seed's `Ending` prescribes.
     pub(super) fn end_sessions(&mut self) -> Result<(), Violation> {
         match self.options.ending {
             Ending::Held => Ok(()),
@@ -78,8 +76,8 @@ impl World {
         }
     }
 
-    /// Every group gets all the replicas that it can have, whether anybody holds its volume or not. Who comes back when
-    /// nobody waits any more does no harm; nor does whoever uses the volumes next, and then all replicas are equal.
+    /// Checks that each group regains all possible replicas, whether or not its volume is held. Then brings the absent
+    /// nodes and the clients back, and reads everything again.
     pub(super) fn regain_replicas(&mut self) -> Result<(), Violation> {
         let is_held = self.options.ending == Ending::Held;
         let away = self.losses.away.clone();
@@ -97,8 +95,7 @@ impl World {
             self.reach(Goal::Members)?;
         }
         if !is_held {
-            // Whoever left the volumes leaves no member behind the others for longer than it takes a repair worker to
-            // come, and what is to be elsewhere moves though nobody uses it.
+            // Without a holder, repair workers must bring lagging members up to date, and move misplaced replicas.
             self.reach(Goal::Settled)?;
             self.reach(Goal::Places)?;
             self.reach(Goal::Settled)?;
@@ -109,14 +106,14 @@ impl World {
         self.read_everything()
     }
 
-    /// Where everything is in the end: all replicas are equal, and stand where they should.
+    /// Waits until all replicas are equal and placed correctly.
     pub(super) fn come_to_rest(&mut self) -> Result<(), Violation> {
         self.reach(Goal::Blocks)?;
         self.reach(Goal::Places)?;
         self.reach(Goal::Blocks)
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for `span`.
     pub(super) fn pass(&mut self, span: Duration) -> Result<(), Violation> {
         let end = self.now() + span;
         self.run_until(span, |_| false)?;
@@ -124,7 +121,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets time pass until all is as it should be, within the time that this may take.
+    /// Runs the simulation until `goal` is reached, and fails if that takes longer than the goal's bound.
     pub(super) fn reach(&mut self, goal: Goal) -> Result<(), Violation> {
         let bound = match (goal, self.options.ending) {
             (Goal::Settled, _) => CONVERGE_UNHELD_BOUND,
@@ -184,7 +181,7 @@ impl World {
         }
     }
 
-    /// The members in sync that run.
+    /// Returns the nodes of the in-sync members of `group` that are neither lost nor away.
     fn members_there(&self, group: &Group) -> Vec<u8> {
         let known = group.in_sync.iter().filter_map(|member| self.setup.node_of(member));
         known.filter(|node| !self.losses.holds(Process::Node(*node))).collect()
@@ -194,13 +191,12 @@ impl World {
         self.setup.rack(node).unwrap_or(node)
     }
 
-    /// Whether a node runs, and is not to be emptied.
+    /// Whether `node` is present and not draining.
     pub(super) fn may_hold(&self, state: &State, node: u8) -> bool {
         !self.losses.holds(Process::Node(node)) && !self.is_draining(state, node)
     }
 
-    /// How many replicas of a group could stand apart: in so many failure domains there is a node that runs, and has
-    /// one or may be given one.
+    /// Counts the failure domains with a node that has a replica of the group (is in `there`), or may get one.
     pub(super) fn places(&self, state: &State, there: &[u8]) -> usize {
         // A device that has lost writes keeps its replicas, and gets no new ones.
         let is_sound = |node: u8| {
@@ -215,7 +211,7 @@ impl World {
         domains.len()
     }
 
-    /// Which replicas are missing.
+    /// Describes the replicas that `group` lacks, if any.
     fn is_short(&self, state: &State, id: GroupId, group: &Group, there: &[u8]) -> Option<String> {
         let replicas = usize::from(state.volumes()[&id.volume].replicas);
         let possible = self.places(state, there).min(replicas);
@@ -230,7 +226,7 @@ impl World {
         })
     }
 
-    /// Which replicas should be elsewhere.
+    /// Describes a replica of `group` that should be on another node, if there is one.
     fn is_misplaced(&self, state: &State, id: GroupId, group: &Group, there: &[u8]) -> Option<String> {
         let domains: BTreeSet<u8> = there.iter().map(|node| self.domain(*node)).collect();
         if domains.len() < self.places(state, there).min(there.len()) {
@@ -272,7 +268,7 @@ impl World {
                         let disk = &self.disks[usize::from(node)];
                         let opened = self.setup.inspect(node, disk);
                         if opened.is_err() && disk.has_lied() {
-                            // What it has lost may be a part of its log.
+                            // The faulty disk may have lost a part of its log.
                             continue;
                         }
                         let opened = opened.map_err(|words| {
@@ -342,7 +338,7 @@ impl World {
         })
     }
 
-    /// What the newest holders say of groups without all their replicas.
+    /// Describes the holders' status of the groups that lack a replica, for the report of a failure.
     fn progress(&self) -> String {
         let open = self
             .sessions

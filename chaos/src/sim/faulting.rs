@@ -20,10 +20,10 @@ use crate::checker::history::Violation;
 
 /// Share of the seeds with full devices in which all devices fill at once, so that guests wait or get `ENOSPC`.
 const ALL_FULL_PERMILLE: u32 = 500;
-/// How often it is looked whether each volume is in use.
+/// Interval at which the simulator starts a guest for each unused volume.
 const KEEP_INTERVAL: Duration = Duration::from_millis(150);
 
-/// How long a node takes to open its device anew when there is less or more room on it.
+/// Time for which a node is down when its device becomes full, or gets room again.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
 
 /// A volume with more regions than this does not grow any more.
@@ -32,9 +32,9 @@ const GROWN_REGIONS_MAX: usize = 7;
 /// A scheduled event that starts or ends a fault.
 #[derive(Clone, Debug)]
 pub(super) enum Strike {
-    /// The next fault.
+    /// Inject the next random fault.
     Next,
-    /// Somebody uses each volume.
+    /// Start a guest for each unused volume.
     Keep,
     Restart(Process),
     /// The power of a process's host fails for a moment.
@@ -49,21 +49,21 @@ pub(super) enum Strike {
     Unslow(Process),
     UnslowDisk(u8),
     Unstick(u8),
-    /// A device works again; a node that has given it up is started anew.
+    /// The errors of this node's disk end. If the node has given the device up, it is restarted.
     Mend(u8),
     /// A device has room again.
     Free(u8),
     /// A node that was away is back.
     Return(u8),
-    /// A node may hold replicas again.
+    /// The drain of a node ends.
     Undrain(NodeId),
-    /// A device is lost while a member is being ejected, if that comes to pass within so many looks.
+    /// Lose the device of `node` as soon as a member is being ejected. `looks` is the number of polls that are left.
     Race {
         kind: FaultKind,
         node: u8,
         looks: u32,
     },
-    /// The play about split holders goes on.
+    /// Continue the scripted scenario about split holders.
     Play,
     /// The disk of a node gains blocks.
     GrowDisk {
@@ -80,14 +80,14 @@ pub(super) enum Strike {
     ChangeReplicas,
     /// The operator looks at the faulty disk.
     TendBadDisk,
-    /// An outage goes on.
+    /// The next step of an outage.
     Outage(super::outage::Step),
 }
 
 /// The fault generator of one simulation.
 pub(super) struct Faulting {
     pub(super) active: bool,
-    /// When all faults have ended.
+    /// The time at which all faults were ended.
     pub(super) healed_at: Option<Time>,
     pub(super) rng: Rng,
     weights: [u32; FaultKind::COUNT],
@@ -95,7 +95,7 @@ pub(super) struct Faulting {
     span: Duration,
     /// The play about split holders that is under way.
     pub(super) play: Option<Play>,
-    /// How often each kind struck.
+    /// Number of faults and other counted events, by name.
     pub(super) counts: BTreeMap<&'static str, u64>,
 }
 
@@ -115,7 +115,7 @@ impl Faulting {
 }
 
 impl World {
-    /// From now on things go wrong.
+    /// Starts the guests and the injection of faults.
     pub(super) fn begin_faults(&mut self) {
         self.faulting.active = true;
         let now = self.now();
@@ -125,7 +125,7 @@ impl World {
         }
     }
 
-    /// From now on nothing goes wrong, and what is broken is mended.
+    /// Ends all faults and the load, and restarts the processes that are down.
     pub(super) fn heal(&mut self) -> Result<(), Violation> {
         self.faulting.active = false;
         self.faulting.play = None;
@@ -232,7 +232,7 @@ impl World {
         self.faulting.rng.spread(self.faulting.span)
     }
 
-    /// Draws one of the seed's faults, and lets it strike if it may.
+    /// Draws one of the seed's faults, and injects it unless faults are paused.
     pub(super) fn inject_any(&mut self) -> Result<(), Violation> {
         let kind = FaultKind::ALL[self.faulting.rng.weighted(&self.faulting.weights)];
         if self.must_wait(kind) || self.recoveries.is_calm {
@@ -361,8 +361,8 @@ impl World {
         Ok(())
     }
 
-    /// The node that stays away or is slow: the same one for the whole run, so that the others are never at fault for
-    /// that.
+    /// Returns the node that stays away, is slow, or has the faulty disk. It is the same for the whole seed, so that
+    /// these faults never hit two nodes.
     pub(super) fn victim(&self) -> u8 {
         let first = self.options.nodes - self.options.late_nodes;
         (mix(self.options.seed) % u64::from(first)) as u8
@@ -371,7 +371,7 @@ impl World {
     fn node_gone(&mut self) {
         let node = self.victim();
         let victim = Process::Node(node);
-        // Often for what is left of the run.
+        // The node often stays away for the rest of the run.
         let span = match self.faulting.rng.below(3) {
             0 => self.options.faulty,
             _ => self.span(),
@@ -555,7 +555,8 @@ impl World {
         }
     }
 
-    /// A volume moves: the target is there, the source drains and releases, the guest goes on at the target.
+    /// Migrates a guest: opens its volume at a target, closes it at the source, and lets the guest continue at the
+    /// target.
     fn hand_over(&mut self) -> Result<(), Violation> {
         let open = self.open_sessions();
         if open.is_empty() {
@@ -596,7 +597,7 @@ impl World {
         self.deliver(Process::Operator, Input::Operator(request))
     }
 
-    /// The devices that get no new groups.
+    /// Returns the devices that are lost or away, and so must get no new groups.
     pub(super) fn gone_devices(&self) -> Vec<DeviceId> {
         let newest = self.meta_states().max_by_key(|(applied, _)| *applied);
         let devices = newest
@@ -608,8 +609,8 @@ impl World {
             .collect()
     }
 
-    /// Of nodes no clock jumps: that none does by itself, only together with the time that a host was suspended, is
-    /// what read grants rest on.
+    /// Makes the clock of a random process jump forward. Nodes are exempt, because read grants assume that a node's
+    /// clock advances only with real time.
     fn jump_clock(&mut self) -> Result<(), Violation> {
         let candidates = self.alive(|process| !matches!(process, Process::Node(_)));
         if candidates.is_empty() {
@@ -625,7 +626,8 @@ impl World {
         self.jump(process, span)
     }
 
-    /// On one device at a time, of those with production's store.
+    /// Makes reads or writes of one disk fail for a while. Does nothing with the model of a store, or if a disk fails
+    /// already.
     fn device_errors(&mut self, of_reads: bool) {
         let hurt = |disk: &super::disk::Disk| disk.is_hurt() || disk.has_errors();
         if self.options.model_store || self.disks.iter().any(hurt) {
@@ -643,8 +645,8 @@ impl World {
         self.later(span, Strike::Mend(node));
     }
 
-    /// A device has no room for new data from now on, or has some again. A node finds that out when it opens the
-    /// device, as if somebody else's data had come to it or gone meanwhile.
+    /// Makes the device of `node` full, or gives it room again. Production's store reads that setting when it opens the
+    /// device, so its node is restarted.
     pub(super) fn fill(&mut self, node: u8, is_full: bool) {
         if !self.setup.fill(node, is_full) {
             return;
@@ -678,7 +680,7 @@ impl World {
         }
     }
 
-    /// Ends a node that has given its device up, as whoever looks after it does.
+    /// Kills `node` if it has given its device up, as an operator would. Returns whether it was killed.
     fn end_of_failed(&mut self, node: u8) -> bool {
         let process = Process::Node(node);
         let slot = self.slots.get(&process).and_then(|slot| slot.actor.as_ref());
@@ -699,7 +701,7 @@ impl World {
             .collect()
     }
 
-    /// Clients that run and have nothing to do with the volume at the moment.
+    /// Returns the running clients that have no session on `volume`.
     pub(super) fn free_clients(&self, volume: usize) -> Vec<u8> {
         let alive = self.alive(|process| matches!(process, Process::Client(_)));
         let alive = alive.into_iter().filter_map(|process| match process {
@@ -726,8 +728,8 @@ impl World {
         Ok(())
     }
 
-    /// A holder that can't hear that it is over, with writes on their way to devices that may be stuck or about to lose
-    /// what they have just promised to the next holder.
+    /// Lets another client take a volume from a holder that is cut off or frozen with I/O in flight. Meanwhile a device
+    /// may be stuck, or lose its power just after the new holder has sealed it.
     fn zombie(&mut self) -> Result<(), Violation> {
         let rng = &mut self.faulting.rng;
         let held: Vec<(u8, usize)> = self
@@ -760,7 +762,7 @@ impl World {
         }
         let rng = &mut self.faulting.rng;
         if rng.permille(400) {
-            // Now, or when the first holder's read grants have run out.
+            // The power fails at once, or when the first holder's read grants have expired.
             let node = Process::Node(rng.index(self.disks.len()) as u8);
             let (low, high) = *rng.pick(&[(0, 30), (900, 1300)]);
             let after = rng.span(Duration::from_millis(low), Duration::from_millis(high));
@@ -798,7 +800,7 @@ impl World {
         Ok(())
     }
 
-    /// The core has said that the attachment is over: who runs it closes the volume.
+    /// Closes the volume of a session whose attachment was fenced, as its platform would.
     pub(super) fn close_fenced(&mut self, index: usize) {
         let session = &mut self.sessions[index];
         if session.phase == SessionPhase::Open {

@@ -11,25 +11,25 @@ use super::options::VolumeOptions;
 use crate::checker::history::{OpKind, OpNumber};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, fill_scrambled};
 
-/// Operations that may be under way on one block: the check of a history takes time exponential in this.
+/// Maximum number of operations in flight on one block. The time to check a history is exponential in it.
 const OVERLAP_MAX: u32 = 4;
 
 /// Share of the partial writes that begin a run of consecutive ones, which the client may combine.
 const RUN_PERMILLE: u32 = 100;
 
-/// A scan ends after so many blocks: in a large region it would meet few writes.
+/// Maximum length of a scan in blocks. A longer scan of a large region would meet few writes.
 const SCAN_BLOCKS_MAX: u64 = 64;
 
 /// One operation that a simulated guest is about to submit.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// For the history.
+    /// The kind of operation that the history records.
     pub kind: OpKind,
-    /// From which sector on.
+    /// First sector.
     pub sector: u64,
-    /// How many.
+    /// Length in sectors.
     pub sectors: u64,
-    /// How.
+    /// The request with which the operation is carried out.
     how: How,
 }
 
@@ -44,7 +44,7 @@ enum How {
 }
 
 impl Plan {
-    /// Whether it asks for nothing, for all that was answered is durable.
+    /// Whether this is a flush, which has no effect because each acknowledged write is durable.
     pub(super) fn is_flush(&self) -> bool {
         self.how == How::Flush
     }
@@ -69,7 +69,7 @@ impl Plan {
         }
     }
 
-    /// As the volume takes it. A write has `scrambled` incompressible words in each sector.
+    /// Returns the request for the client. A write has `scrambled` incompressible words in each sector.
     pub fn request(&self, volume: VolumeId, number: OpNumber, scrambled: u32) -> VolumeOp {
         let offset = self.sector * SECTOR_BYTES as u64;
         let length = self.sectors * SECTOR_BYTES as u64;
@@ -101,21 +101,21 @@ impl Plan {
 /// workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Aim {
-    /// First block and count.
+    /// The first block and the number of blocks.
     pub focus: (u64, u64),
-    /// How often each kind of operation comes.
+    /// The weight of each kind of operation, as in `VolumeOptions::mix`.
     pub mix: [u32; 7],
 }
 
 /// Workload state of one client's use of one volume, from the open until the close or the client's death.
 pub struct Guest {
-    /// Told apart in the history.
+    /// The number of the guest's session in the history.
     pub session: u32,
-    /// Operations without an answer.
+    /// The operations in flight.
     pub in_flight: BTreeMap<OpId, (OpNumber, Plan)>,
     /// How many operations are under way on each block.
     busy: BTreeMap<u64, u32>,
-    /// What it does in place of its usual load.
+    /// The workload that replaces the usual one during a play.
     pub aim: Option<Aim>,
     /// The blocks that its scan has yet to read.
     scan: std::ops::Range<u64>,
@@ -126,7 +126,7 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// One that has done nothing yet.
+    /// Creates a guest that has submitted nothing yet.
     pub fn new(session: u32, rng: Rng) -> Guest {
         Guest {
             session,
@@ -140,7 +140,7 @@ impl Guest {
         }
     }
 
-    /// What it does next; `None` when all places are busy.
+    /// Draws the guest's next operation. Returns `None` if its blocks have too many operations in flight.
     pub fn plan(&mut self, options: &VolumeOptions) -> Option<Plan> {
         for _ in 0..4 {
             let plan = self.draw(options);
@@ -230,7 +230,7 @@ impl Guest {
         }
     }
 
-    /// The operation is under way.
+    /// Records that operation `number` is in flight, and returns its id for the client.
     pub fn begin(&mut self, number: OpNumber, plan: Plan) -> OpId {
         self.next_op += 1;
         let op = OpId(self.next_op);
@@ -239,7 +239,7 @@ impl Guest {
         op
     }
 
-    /// It has ended.
+    /// Records the end of `op`, and returns its number and its plan.
     pub fn end(&mut self, op: OpId) -> Option<(OpNumber, Plan)> {
         let (number, plan) = self.in_flight.remove(&op)?;
         self.count(&plan, false);
@@ -248,7 +248,7 @@ impl Guest {
 
     fn count(&mut self, plan: &Plan, begin: bool) {
         let blocks = plan.blocks();
-        // A discard of everything would fill the map; it meets whatever else goes on by chance.
+        // Very long discards are not counted, because they would fill the map. They overlap other operations by chance.
         if plan.kind == OpKind::Other || blocks.end - blocks.start > 1024 {
             return;
         }
@@ -262,7 +262,7 @@ impl Guest {
     }
 }
 
-/// The whole chunk that a sector lies in, or what there is of it.
+/// Returns the first sector and the length of the chunk that contains `sector`, cut off at the end of the volume.
 fn chunk_around(sector: u64, volume_bytes: u64) -> (u64, u64) {
     let per_chunk = CHUNK_BYTES / SECTOR_BYTES as u64;
     let first = sector / per_chunk * per_chunk;
@@ -270,7 +270,7 @@ fn chunk_around(sector: u64, volume_bytes: u64) -> (u64, u64) {
     (first, per_chunk.min(end - first))
 }
 
-/// Some of the sectors of a run, never none.
+/// Draws a non-empty part of a run of sectors.
 fn part(rng: &mut Rng, sector: u64, sectors: u64) -> (u64, u64) {
     let from = rng.below(sectors);
     let count = rng.within(1, sectors - from);

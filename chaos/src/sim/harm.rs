@@ -76,7 +76,7 @@ impl World {
         })
     }
 
-    /// The same for blocks that come from a snapshot. A later write to the head mends no damage there.
+    /// Like `may_be_damaged`, for blocks that come from a snapshot. A later write to the head repairs no damage there.
     pub(super) fn may_inherit_damage(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
         let has_one_bad_copy = line.iter().any(|id| self.has_one_bad_copy(*id, blocks));
@@ -132,8 +132,8 @@ impl World {
         self.options.rot && self.disks[usize::from(self.victim())].harmed.iter().any(is_newest)
     }
 
-    /// Whether a volume for which one replica is enough, or all that it has, has a group with no more than one in sync,
-    /// on a device that fails or lies, among those of these blocks.
+    /// Whether these blocks of a volume that can run on one replica may have their only copy on a device that fails or
+    /// corrupts data.
     fn has_one_bad_copy(&self, of: VolumeId, blocks: &Range<u64>) -> bool {
         let Some(volume) = self.volumes.iter().find(|volume| volume.created.id == of) else {
             return false;
@@ -141,8 +141,8 @@ impl World {
         if !volume.created.volume.allow_single_replica && volume.created.volume.replicas > 1 {
             return false;
         }
-        // What was harmed may have been copied elsewhere since, as damaged as it was, until it is written anew.
-        // The disk of `bad_disk` fails only while each write has two copies, so its damage must have been repaired.
+        // A damaged block may have been copied to other devices since, and stays damaged until it is overwritten. The
+        // disk of `bad_disk` fails only while each write has two copies, so its damage must have been repaired.
         let may_be_corrupt = self.options.rot && !self.options.has_bad_disk();
         if may_be_corrupt && self.is_newest_corrupted(of, blocks) {
             return true;

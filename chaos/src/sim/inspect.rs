@@ -23,14 +23,14 @@ use cairn_storage_node::testing::MemoryDevice;
 
 use super::model_store::Kept;
 
-/// Runs asked for at once.
+/// Maximum number of runs in one listing request.
 const RUNS_MAX: usize = 512;
 
 /// A device opened for inspection.
 pub enum Inspected {
     /// A copy of the device, under production's store.
     Device(Box<Opened>),
-    /// What the model of a store keeps.
+    /// The durable state of the model of a store.
     Model(Rc<RefCell<Kept>>),
 }
 
@@ -54,7 +54,7 @@ impl Inspected {
     /// # Errors
     /// In words, when it can't be opened.
     pub fn open(mut device: MemoryDevice, limits: &StoreLimits) -> Result<Inspected, String> {
-        // Nobody waits any more for what was under way.
+        // The operations that were in flight on the original have no owner any more.
         let left: Vec<DiskToken> = device.in_flight().map(DiskOp::token).collect();
         for token in left {
             let _ = device.complete(token);
@@ -78,7 +78,7 @@ impl Inspected {
         }
     }
 
-    /// What the model of a store keeps.
+    /// Inspects the durable state of the model of a store.
     pub fn of_model(kept: Rc<RefCell<Kept>>) -> Inspected {
         Inspected::Model(kept)
     }
@@ -107,7 +107,7 @@ impl Inspected {
         matches!(self, Inspected::Device(opened) if opened.store.counters().lost_at_open > 0)
     }
 
-    /// The highest generation of a volume that it remembers.
+    /// Returns the highest generation of `volume` with which the device is sealed.
     pub fn seal_of(&self, volume: VolumeId) -> Generation {
         match self {
             Inspected::Device(opened) => opened.store.seal_of(volume),
@@ -115,7 +115,7 @@ impl Inspected {
         }
     }
 
-    /// Its table of a volume.
+    /// Returns the device's view table of `volume`.
     pub fn table(&self, volume: VolumeId) -> ViewTable {
         match self {
             Inspected::Device(opened) => opened
@@ -127,7 +127,7 @@ impl Inspected {
         }
     }
 
-    /// The version up to which it serves snapshots of a group.
+    /// Returns the version up to which the device has all blocks of `group`, and so serves its snapshots.
     pub fn whole(&self, group: GroupId) -> Version {
         match self {
             Inspected::Device(opened) => opened.store.synced_through(group),
@@ -135,7 +135,8 @@ impl Inspected {
         }
     }
 
-    /// What production's store counts for each view of a group, once it has merged its buffered changes.
+    /// Returns the block counts of production's store for each view of `group`, after it has merged its buffered
+    /// changes.
     pub fn usage(&mut self, group: GroupId) -> Option<Vec<ViewUsage>> {
         match self {
             Inspected::Device(opened) => {
@@ -187,7 +188,7 @@ impl Inspected {
             .map_or(Ok(()), |damage| Err(format!("{damage:?}")))
     }
 
-    /// Blocks as a view shows them, each with its content if it is data.
+    /// Returns the states of blocks in a view, each with its content if it has data.
     ///
     /// # Errors
     /// In words, when there is no such replica or view, or it can't be read.
@@ -216,7 +217,7 @@ impl Inspected {
         Ok(blocks.into_iter().map(with_content).collect())
     }
 
-    /// One block of the head.
+    /// Returns the state and the content of one block of the head.
     ///
     /// # Errors
     /// As [`shown`](Self::shown).
@@ -226,7 +227,7 @@ impl Inspected {
             .swap_remove(0))
     }
 
-    /// Everything that a group's replica holds.
+    /// Returns all blocks of the replica of `group`.
     ///
     /// # Errors
     /// In words, when there is no replica, or it can't be read.
@@ -287,7 +288,7 @@ impl Inspected {
 }
 
 impl Opened {
-    /// Lets the store work, until it has nothing to do or has answered.
+    /// Runs the store until it is idle, or has replied to the ticket `wanted`.
     fn pump(&mut self, wanted: Option<Ticket>) -> Option<StoreReply> {
         let mut answer = None;
         loop {
@@ -320,9 +321,9 @@ impl Opened {
     }
 }
 
-/// The first difference between two replicas, in words. Blocks of one that is `rotten` may be damaged, as long as they
-/// are known to be of the same version, or of a newer one that nobody was told of (`is_open` says so of a chunk and a
-/// block in it).
+/// Describes the first difference between two replicas. A replica whose flag is set is on the faulty disk, and may have
+/// damaged blocks. These must have the same version as the other replica's, or a newer one that was never acknowledged,
+/// as `is_open` decides for a chunk and a block in it.
 pub fn difference(
     (a, a_rotten): (&Held, bool),
     (b, b_rotten): (&Held, bool),
@@ -375,11 +376,11 @@ mod tests {
         let differ = |a_rotten, open| difference((&newer, a_rotten), (&older, false), |_, _| open).is_some();
         assert!(!differ(true, true));
         assert!(differ(true, false) && differ(false, true));
-        // What the other has is newer: nothing excuses that.
+        // The other replica has a newer version, which nothing excuses.
         let older = held(Content::Damaged, 1);
         let newer = held(Content::Zero, 2);
         assert!(difference((&older, true), (&newer, false), |_, _| true).is_some());
-        // Nor a block that can be read.
+        // A difference in a readable block is not excused either.
         let older = held(Content::Zero, 1);
         let newer = held(Content::Zero, 2);
         assert!(difference((&newer, true), (&older, true), |_, _| true).is_some());

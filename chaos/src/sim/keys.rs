@@ -44,7 +44,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// The signer of a seed's cluster.
+    /// Creates the signer of a seed's cluster.
     pub fn new(seed: u64, key: &ClusterKey, cluster: ClusterId) -> Signer {
         Signer {
             root: key.root(),
@@ -58,12 +58,12 @@ impl Signer {
         }
     }
 
-    /// What nodes verify signatures with.
+    /// Returns the root keys with which nodes verify signatures.
     pub fn roots(&self) -> Roots {
         self.root.public().into()
     }
 
-    /// The right of a process to write a volume under its last generation.
+    /// Returns the capability of `holder` to write a volume under its last generation.
     pub fn capability(&self, id: VolumeId, volume: &Volume, holder: Process, of: ClusterIncarnation) -> Capability {
         let mut grant = Grant::of_any_size(id, volume.generation, Rights::Write, remote(holder).key);
         grant.incarnation = of;
@@ -78,7 +78,7 @@ impl Signer {
         signed[&id]
     }
 
-    /// The right of a process to read beside the holder.
+    /// Returns the capability of `reader` to read a volume beside its holder.
     pub fn right_to_probe(&self, id: VolumeId, volume: &Volume, reader: Process, of: ClusterIncarnation) -> Capability {
         self.sign_for_reader(
             Grant::of_any_size(id, volume.generation, Rights::Read, remote(reader).key),
@@ -86,7 +86,7 @@ impl Signer {
         )
     }
 
-    /// The right of a process to read a snapshot.
+    /// Returns the capability of `reader` to read a snapshot.
     pub fn right_to_read(&self, id: VolumeId, layer: Layer, reader: Process, of: ClusterIncarnation) -> Capability {
         self.sign_for_reader(
             Grant::of_any_size(id, Generation::NONE, Rights::Snapshot(layer), remote(reader).key),
@@ -169,7 +169,8 @@ impl Signer {
     }
 }
 
-/// What a handshake would tell a device of this process. A repair worker has the key of its node.
+/// Returns the identity that a device would learn from a handshake with `process`. A repair worker has the key of its
+/// node.
 pub fn remote(process: Process) -> RemotePeer {
     let owner = match process {
         Process::RepairWorker(index) => Process::Node(index),
@@ -184,8 +185,8 @@ pub fn remote(process: Process) -> RemotePeer {
     }
 }
 
-/// A member of the cluster who tries the capability of another one, and its messages. The device must refuse the last
-/// message. `attempt` chooses among the ways to try.
+/// Returns a cluster member that uses the capability of another one, and its messages. The device must refuse the last
+/// message. `attempt` selects the kind of theft.
 pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: DeviceId) -> (RemotePeer, Vec<Message>) {
     let hello = |shown| hello(cluster, device, shown);
     let holder = Holder {

@@ -25,8 +25,9 @@ use cairn_testkit::rng::Rng;
 
 type Place = (GroupId, ChunkIndex, Layer, u32);
 
-/// Seals, and all the rest: each becomes durable in its order, and either may overtake the other. Nothing that a store
-/// promises forbids that, so whoever needs a seal to be durable after older writes must wait for these.
+/// Number of queues: one for seals, and one for all other requests. Each becomes durable in order, but either may
+/// overtake the other, as the store's contract allows. A host that needs a seal to follow older writes must wait for
+/// them.
 const LANES: usize = 2;
 
 /// The durable state of the model store, which survives process restarts.
@@ -38,12 +39,12 @@ pub struct Kept {
     tables: BTreeMap<VolumeId, StampedTable>,
     doubts: DoubtTable,
     pub(super) whole: BTreeMap<GroupId, Version>,
-    /// Each block in the view where it was born.
+    /// The state and content of each block, under the view in which it was written.
     blocks: BTreeMap<Place, (BlockState, Bytes)>,
     commit: u64,
-    /// It has no room for new data.
+    /// Whether the device has no room for new data.
     pub is_full: bool,
-    /// On its way to the device, by lane: a crash loses any of it.
+    /// The requests that are not durable yet, by lane. A crash may lose any of them.
     under_way: [Vec<StoreRequest>; LANES],
 }
 
@@ -65,7 +66,7 @@ pub struct ModelStore {
 }
 
 impl ModelStore {
-    /// Opens what an earlier run left.
+    /// Opens the state that an earlier run of the node has left.
     pub fn open(kept: Rc<RefCell<Kept>>, rng: &mut Rng) -> ModelStore {
         let recovered = {
             let kept = &mut *kept.borrow_mut();
@@ -313,7 +314,7 @@ impl Kept {
         table.views().iter().map(|view| usage(view.layer)).collect()
     }
 
-    /// What the view of `from` shows from there on and before `to`, in order.
+    /// Iterates over the blocks that the view of `from` shows, from that place up to but excluding `to`.
     fn shown(&self, from: Place, to: Place) -> impl Iterator<Item = (Place, BlockState)> {
         let group = from.0;
         let view = from.2;
@@ -366,7 +367,7 @@ impl Kept {
         }
     }
 
-    /// Whether it is full, and some data of the request would take the place of none.
+    /// Whether the device is full, and `request` needs space for a block that it does not overwrite.
     fn has_no_room(&self, request: &StoreRequest) -> bool {
         let (group, layer, range) = match request {
             StoreRequest::Write {
@@ -376,7 +377,7 @@ impl Kept {
                 range,
                 ..
             }
-            // Repair replicas may use what is kept free for data that takes the place of other data.
+            // Only resyncs need room. Repairs may use the reserve for overwrites.
             | StoreRequest::Copy {
                 group,
                 layer,
@@ -485,12 +486,12 @@ impl Kept {
         StoreReply::Collected { runs, next: None }
     }
 
-    /// The highest generation of a volume that is kept.
+    /// Returns the highest generation of `volume` with which the store is sealed.
     pub fn seal_of(&self, volume: VolumeId) -> Generation {
         self.seals.get(&volume).copied().unwrap_or_default()
     }
 
-    /// Answers a question at once, for whoever looks at what is kept.
+    /// Responds to a read-only request at once, for the checkers.
     pub fn look(&self, request: &StoreRequest) -> StoreReply {
         let group = match request {
             StoreRequest::Read { group, .. } | StoreRequest::Collect { group, .. } => *group,

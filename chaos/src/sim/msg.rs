@@ -30,20 +30,20 @@ pub enum Msg {
     WithCard(Rc<IncarnationCard>, Box<Msg>),
     /// The leader's task for one run of a client.
     Task(ClientId, tasks::Task),
-    /// The holder's answer.
+    /// A holder's response to a task.
     TaskAnswer(tasks::TaskResponse),
-    /// A question to a metadata server.
+    /// A request to a metadata server.
     Call {
-        /// Pairs the answer with it; unique for its sender.
+        /// Id that matches the response to the call. It is unique for the sender.
         id: u64,
-        /// What.
+        /// The content of the request.
         request: Request,
     },
-    /// Its answer.
+    /// A metadata server's response to a call.
     Answer {
-        /// To which call.
+        /// Id of the call.
         id: u64,
-        /// What.
+        /// The content of the response.
         answer: Answer,
     },
 }
@@ -53,11 +53,11 @@ pub enum Msg {
 pub enum Request {
     /// Change the state.
     Command(Command),
-    /// What is this volume, and where is it?
+    /// Look up a volume, with its groups and their devices.
     Volume(VolumeId),
-    /// Where is this snapshot of a volume, and where are its origins?
+    /// Look up the places of a volume's snapshot, and those of the volume's origins.
     Sources(VolumeId, Option<Layer>),
-    /// Every volume there is, by name.
+    /// List all volumes.
     Volumes,
     /// Register a node. Also has the highest volume id for which its device has a signed configuration.
     Register(RegisterNode, Option<VolumeId>),
@@ -93,22 +93,22 @@ pub struct Heartbeat {
 /// A response from a simulated metadata server.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// It is done.
+    /// A command was applied.
     Done {
-        /// Under which cluster id.
+        /// Id of the cluster that has applied the command.
         cluster: ClusterId,
-        /// What it did.
+        /// The result of the command.
         outcome: Outcome,
-        /// Every device that its groups name.
+        /// The records of all devices that the groups in the outcome name.
         devices: Vec<(DeviceId, Device)>,
     },
-    /// One volume.
+    /// The volume that was looked up, or `None` if it does not exist.
     Volume(Option<Placed>),
     /// Snapshots to read from.
     Sources {
-        /// The nearest first.
+        /// The snapshots with their volumes, the nearest first.
         chain: Vec<(Placed, Layer)>,
-        /// What lies behind it.
+        /// What follows the last snapshot of the chain.
         end: ChainEnd,
     },
     /// All volumes.
@@ -131,31 +131,31 @@ pub enum Answer {
     Superseded,
     /// The caller should retry after a pause.
     Later,
-    /// The state machine refused.
+    /// The request was refused.
     Refused(Refusal),
-    /// Nothing was done here: perhaps this one leads.
+    /// The server is not the leader, and has done nothing. Has the index of the probable leader.
     NotLeader(Option<u8>),
-    /// Nothing is known of the outcome.
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
 /// A volume with its groups and their devices.
 #[derive(Clone, Debug)]
 pub struct Placed {
-    /// Its id.
+    /// The id of the volume.
     pub id: VolumeId,
-    /// As it is.
+    /// The volume's record in the metadata.
     pub volume: Volume,
-    /// In order.
+    /// The volume's groups, by index.
     pub groups: Vec<Group>,
-    /// Every device that they name.
+    /// The records of all devices that these groups name.
     pub devices: Vec<(DeviceId, Device)>,
     /// The forecast of free space for each group.
     pub room: Vec<cairn_proto::replication::Room>,
 }
 
 impl Request {
-    /// In a word.
+    /// Returns the name of the request's kind, for the trace.
     pub fn name(&self) -> &'static str {
         match self {
             Request::Command(command) => command.tag().1,
@@ -178,7 +178,7 @@ impl Request {
 }
 
 impl Answer {
-    /// For a caller that simply waits for the end of a recovery.
+    /// Turns a refusal because of a recovery into `Later`, for a caller that waits until the recovery ends.
     pub fn or_later(self) -> Answer {
         match self {
             Answer::Refused(refusal) if refusal.code == Code::Recovering => Answer::Later,
@@ -186,7 +186,7 @@ impl Answer {
         }
     }
 
-    /// In a word.
+    /// Returns the name of the response's kind, for the trace.
     pub fn name(&self) -> &'static str {
         match self {
             Answer::Done { .. } => "Done",

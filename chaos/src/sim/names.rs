@@ -16,19 +16,19 @@ use super::process::Process;
 use super::world::{Event, SessionPhase, World};
 use crate::checker::history::Violation;
 
-/// How long the client of a zombie is down.
+/// Time for which the client of a superseded guest is down when it is restarted.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
-/// Only guests of so many last sessions come back: meta forgets its oldest losers.
+/// Only the guests of this many latest sessions reconnect, because the metadata forgets older guests that lost a disk.
 const RECENT_SESSIONS: usize = LOST_GUESTS_MAX / 4;
 
 /// Identity of the named guest behind a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Named {
-    /// Its volume.
+    /// The volume that the guest uses.
     pub volume: VolumeId,
-    /// Its name.
+    /// The index of the guest's first session, which serves as its name.
     pub first_session: usize,
-    /// It leaves without a goodbye.
+    /// Whether the guest disconnects without a clean exit, and so may reconnect.
     pub comes_back: bool,
     /// The session whose memory it got by a migration over vhost-user.
     pub source: Option<usize>,
@@ -38,7 +38,7 @@ pub struct Named {
 
 pub(super) struct Names {
     rng: Rng,
-    /// By session.
+    /// The guest of each session, by the session's index.
     pub(super) guests: Vec<Named>,
     /// The session that was served under each grant.
     served: BTreeMap<VolumeId, BTreeMap<Generation, usize>>,
@@ -73,8 +73,8 @@ impl Names {
         });
     }
 
-    /// A target of a migration, and a session that was served between its source and it. The target's memory knows
-    /// nothing of what that session wrote. `served` has the sessions in the order of their grants.
+    /// Finds a migration target, and a session that was served between the target's source and the target. The target's
+    /// memory knows nothing of what that session wrote. `served` has the sessions in the order of their grants.
     fn outdated_target(&self, served: &[usize]) -> Option<(usize, usize)> {
         let name = |session: usize| self.guests[session].first_session;
         served.windows(2).enumerate().find_map(|(at, pair)| {
@@ -103,7 +103,7 @@ impl World {
         self.deliver(Process::Client(session.client), Input::Guest(request))
     }
 
-    /// The guest of this session is migrated. Its target is the next session that is opened.
+    /// Begins to migrate the guest of session `source`. Its target is the next session that is opened.
     pub(super) fn name_target(&mut self, source: usize) -> Result<(), Violation> {
         // A block device has no rings. `migrate_device` migrates it.
         if !self.options.vhost || self.devices.is_device(self.names.guests[source].first_session) {
@@ -175,7 +175,8 @@ impl World {
         }
     }
 
-    /// An operation was done under this grant. No other guest may have been served between two grants of one guest.
+    /// Records that `session` was served under `generation`, and checks that no other guest was served between two
+    /// grants of one guest.
     pub(super) fn check_guest(&mut self, session: usize, generation: Generation) -> Result<(), Violation> {
         self.count_service_after_recovery(session);
         let Some(guest) = self

@@ -12,17 +12,17 @@ macro_rules! kinds {
         impl FaultKind {
             /// Every kind, in order.
             pub const ALL: [FaultKind; FaultKind::COUNT] = [$(FaultKind::$name,)*];
-            /// How many kinds there are.
+            /// Number of kinds.
             pub const COUNT: usize = [$($weight,)*].len();
 
-            /// What it is called; by the catalogue too, which puts some together.
+            /// Returns the name of the fault in reports. The catalogue of faults uses it too, but combines some kinds.
             pub fn name(self) -> &'static str {
                 match self {
                     $(FaultKind::$name => $words,)*
                 }
             }
 
-            /// How often it comes beside the others.
+            /// Returns the default frequency of this kind, relative to the others.
             pub fn weight(self) -> u32 {
                 match self {
                     $(FaultKind::$name => $weight,)*
@@ -33,19 +33,18 @@ macro_rules! kinds {
 }
 
 impl FaultKind {
-    /// Whether it comes only in seeds that are made for it: it harms what lies on a device, so that not everything else
-    /// may go wrong at the same time.
+    /// Whether the fault damages stored data. It then occurs only in dedicated seeds, which restrict the other faults.
     pub fn is_harm(self) -> bool {
         use FaultKind as F;
         matches!(self, F::BitRot | F::LostWrite | F::Misdirected | F::StaleSector) || self.is_loss()
     }
 
-    /// Whether it is what an operator does, in seeds with one who does something.
+    /// Whether this is an action of the operator. It occurs only in seeds with such actions.
     pub fn is_operation(self) -> bool {
         matches!(self, FaultKind::Drain | FaultKind::AddNode)
     }
 
-    /// Whether it comes only in seeds that are made for it, beside whatever else these choose.
+    /// Whether only a feature adds this fault to a seed, and the random mix never does.
     pub fn is_apart(self) -> bool {
         use FaultKind as F;
         self.is_operation()
@@ -55,7 +54,7 @@ impl FaultKind {
             )
     }
 
-    /// Whether what lies on a device is lost, or away for long.
+    /// Whether the fault loses the content of a device, or keeps it away for long.
     pub fn is_loss(self) -> bool {
         use FaultKind as F;
         matches!(
@@ -72,7 +71,7 @@ kinds! {
     KillNode = ("kill-node", 8),
     /// A client is killed.
     KillClient = ("kill-client", 4),
-    /// Everything is killed.
+    /// All processes are killed.
     KillAll = ("kill-all", 1),
     /// A node's host loses its power.
     PowerNode = ("power-cut", 6),
@@ -84,7 +83,7 @@ kinds! {
     Isolate = ("isolate", 6),
     /// One direction between two processes is cut.
     OneWay = ("one-way", 6),
-    /// A way between two processes is cut and opened in quick turns.
+    /// One direction between two processes is cut and restored in quick succession.
     Flapping = ("flapping", 3),
     /// The metadata servers are split.
     SplitMeta = ("partition-meta", 2),
@@ -92,17 +91,17 @@ kinds! {
     SlowNetwork = ("delay", 3),
     /// A connection ends in the middle of a frame.
     Reset = ("reset", 5),
-    /// A connection falls silent.
+    /// A connection stops delivering, and neither end is notified.
     HalfOpen = ("half-open", 4),
     /// A device is slow.
     SlowDisk = ("slow-disk", 4),
-    /// A device answers nothing.
+    /// A disk completes no operation for a while.
     StuckDisk = ("stuck-disk", 3),
     /// A second client takes a volume.
     TakeOver = ("take-over", 6),
     /// A second client takes a volume while the first is cut off, frozen, or waits for a device.
     Zombie = ("zombie", 6),
-    /// Holders of a group that come one after the other reach different members of it.
+    /// Successive holders of a group reach different members.
     Split = ("split-holders", 3),
     /// A volume moves from one client to another while its guest goes on.
     HandOver = ("hand-over", 3),
@@ -116,23 +115,23 @@ kinds! {
     WriteError = ("write-error", 2),
     /// A device has no room for new data.
     Full = ("full", 4),
-    /// Stored bits flip: on one device only, the same each time.
+    /// Stored bits flip on the seed's faulty disk.
     BitRot = ("bit-rot", 2),
-    /// A device says that it has written, and has not: the same device as above.
+    /// The faulty disk reports a write as complete, and drops it.
     LostWrite = ("lost-write", 3),
-    /// What a device was to write lands in another place of it.
+    /// The faulty disk writes to the wrong place.
     Misdirected = ("misdirected", 3),
-    /// A sector of a device is as it was before it was last written.
+    /// A sector of the faulty disk returns to its content before the last write.
     StaleSector = ("stale-sector", 3),
     /// A device is formatted anew.
     Wiped = ("wiped", 2),
     /// Two nodes get each other's device.
     Swapped = ("swapped", 1),
-    /// An empty device takes the place of one.
+    /// A device is replaced with an empty one.
     Replaced = ("replaced", 2),
     /// A node is gone for good.
     NodeLost = ("node-lost", 2),
-    /// A node comes back when its replicas were made anew elsewhere.
+    /// A node returns after its replicas were rebuilt elsewhere.
     NodeBack = ("node-back", 3),
     /// All nodes of a rack are gone for good.
     DomainGone = ("domain-gone", 3),
@@ -142,7 +141,7 @@ kinds! {
     NodeGone = ("node-gone", 2),
     /// One node, the same each time, is slow for long.
     GreyNode = ("grey-node", 2),
-    /// A node is to hold nothing, for good or for a while.
+    /// A node is drained, permanently or for a while.
     Drain = ("drain", 2),
     /// A node with an empty device is added.
     AddNode = ("add-node", 2),

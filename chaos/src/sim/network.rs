@@ -17,12 +17,12 @@ use cairn_testkit::rng::Rng;
 
 use super::process::Process;
 
-/// Where a frame says what it is, and what those are that are counted.
+/// Offset of the type in a frame's header. The types that the network counts follow.
 const KIND_AT: usize = 5;
 const COPY: u8 = 0x22;
 const READ_ANSWER: u8 = 0x25;
 const COLLECTED: u8 = 0x27;
-/// Bytes of a list without runs, and of each run.
+/// Size in bytes of a block list without runs, and of each run.
 const LIST_BYTES: (usize, usize) = (96, 32);
 
 /// Id of a simulated connection.
@@ -32,9 +32,9 @@ pub struct Link(pub u64);
 /// One of the two ends of a simulated connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Side {
-    /// Who connected.
+    /// The end that has opened the connection.
     Caller = 0,
-    /// Who was connected to.
+    /// The end that has accepted the connection.
     Callee = 1,
 }
 
@@ -50,37 +50,37 @@ impl Side {
 /// Latency and fault rates of the simulated network.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkOptions {
-    /// Usual time on the way.
+    /// Typical one-way latency.
     pub delay: Duration,
-    /// Connections of which a frame is cut off in the middle: per million frames.
+    /// Frames in the middle of which the connection is reset, per million.
     pub reset_ppm: u32,
-    /// Frames of which a bit flips: per million.
+    /// Frames in which a bit flips, per million.
     pub flip_ppm: u32,
-    /// Messages lost: per thousand.
+    /// Messages that are lost, per thousand.
     pub loss_permille: u32,
-    /// Messages that come twice: per thousand.
+    /// Messages that are duplicated, per thousand.
     pub double_permille: u32,
-    /// Messages that take far longer than usual: per thousand.
+    /// Messages that take far longer than usual, per thousand.
     pub late_permille: u32,
 }
 
 /// A scheduled event of the simulated network.
 #[derive(Clone, Debug)]
 pub enum NetEvent<M> {
-    /// The next thing of a direction of a connection has arrived.
+    /// The next item in one direction of a connection has arrived.
     Arrive {
-        /// Of which connection.
+        /// The connection.
         link: Link,
-        /// At which end.
+        /// The end at which the item arrives.
         at: Side,
     },
     /// A message has arrived.
     Message {
-        /// From whom.
+        /// The sender.
         from: Process,
-        /// To whom.
+        /// The receiver.
         to: Process,
-        /// What.
+        /// The content.
         message: M,
     },
 }
@@ -88,37 +88,37 @@ pub enum NetEvent<M> {
 /// A network event delivered to a simulated process.
 #[derive(Clone, Debug)]
 pub enum Delivery<M> {
-    /// Somebody has connected.
+    /// Another process has connected to this one.
     Accepted {
         /// The connection.
         link: Link,
-        /// Who.
+        /// The process that has connected.
         from: Process,
     },
-    /// The connection stands.
+    /// The peer has accepted a connection of this process.
     Connected {
         /// The connection.
         link: Link,
     },
-    /// A frame.
+    /// A frame has arrived.
     Frame {
-        /// On which connection.
+        /// The connection that has carried the frame.
         link: Link,
-        /// Its bytes.
+        /// The bytes of the frame.
         frame: EncodedFrame,
     },
-    /// The connection is over, or never stood.
+    /// A connection has ended, or was refused.
     Closed {
-        /// Which.
+        /// The connection.
         link: Link,
-        /// Whether it never stood.
+        /// Whether the connection was never established.
         refused: bool,
     },
-    /// A message.
+    /// A connectionless message has arrived.
     Message {
-        /// From whom.
+        /// The sender.
         from: Process,
-        /// What.
+        /// The content.
         message: M,
     },
 }
@@ -126,7 +126,7 @@ pub enum Delivery<M> {
 enum Item {
     /// The request to connect.
     Call,
-    /// The connection stands.
+    /// The acceptance of the connection.
     Answer,
     Frame(EncodedFrame),
     End,
@@ -136,7 +136,7 @@ enum Item {
 #[derive(Default)]
 struct Direction {
     queue: VecDeque<Item>,
-    /// Arrivals that came while the way was blocked.
+    /// Number of items that became due while this direction was blocked.
     waiting: usize,
     last_arrival: Time,
     bytes: usize,
@@ -144,11 +144,11 @@ struct Direction {
 
 struct Connection {
     ends: [Process; 2],
-    /// Whether the process at this end still has it.
+    /// For each end, whether its process still has the connection open.
     open: [bool; 2],
-    /// What travels towards this end.
+    /// For each end, the items that travel towards it.
     towards: [Direction; 2],
-    /// Nothing arrives any more, and nobody is told.
+    /// Whether the connection delivers nothing any more, without notice to either end.
     silent: bool,
 }
 
@@ -158,22 +158,22 @@ pub struct Network<M> {
     rng: Rng,
     next_link: u64,
     links: BTreeMap<Link, Connection>,
-    /// Directed ways that are blocked, with how many faults block each.
+    /// The blocked directions, each with the number of faults that block it.
     blocked: BTreeMap<(Process, Process), u32>,
     /// Extra delay of everything to or from a process.
     slow: BTreeMap<Process, Duration>,
-    /// Types of frames of which the next one is stranded, and for how long.
+    /// The frame types whose next frame is stranded, each with its delay. See `strand_next`.
     stranding: Vec<(&'static [u8], Duration)>,
     up: BTreeSet<Process>,
     outbox: Vec<(Time, NetEvent<M>)>,
     /// The most bytes that ever waited in one direction of one connection.
     pub bytes_max: usize,
-    /// What was done to messages and connections, for the report.
+    /// Counts of the traffic and of the faults, for the report.
     pub counts: NetworkCounts,
 }
 
 impl NetworkOptions {
-    /// A network that only delays.
+    /// Returns the options of a network that has latency, and no faults.
     pub const fn calm(delay: Duration) -> NetworkOptions {
         NetworkOptions {
             reset_ppm: 0,
@@ -189,26 +189,26 @@ impl NetworkOptions {
 /// Traffic and fault counters of the simulated network.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NetworkCounts {
-    /// Frames that arrived.
+    /// Number of frames that have arrived.
     pub frames: u64,
-    /// Replicas among them, that a coordinator has sent.
+    /// Number of repair and resync copies that have arrived from a coordinator.
     pub copies: u64,
-    /// Answers to reads among them that came to a node: what it has fetched from another one.
+    /// Number of read responses that have arrived at a node, which has fetched these blocks from another node.
     pub fetched: u64,
-    /// Runs of blocks in the lists among them.
+    /// Number of runs in all block lists that have arrived.
     pub listed: u64,
-    /// Messages that arrived.
+    /// Number of messages that have arrived.
     pub messages: u64,
-    /// Messages that were lost.
+    /// Number of messages that were lost.
     pub lost: u64,
-    /// Connections that were cut.
+    /// Number of connections that were reset.
     pub resets: u64,
-    /// Frames with a flipped bit.
+    /// Number of frames in which a bit was flipped.
     pub flips: u64,
 }
 
 impl<M: Clone> Network<M> {
-    /// An empty network.
+    /// Creates a network without processes.
     pub fn new(options: NetworkOptions, rng: Rng) -> Network<M> {
         Network {
             options,
@@ -225,17 +225,17 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// What the schedule has to get.
+    /// Removes and returns the new events, which the caller must schedule.
     pub fn take_events(&mut self) -> std::vec::Drain<'_, (Time, NetEvent<M>)> {
         self.outbox.drain(..)
     }
 
-    /// A process listens from now on.
+    /// Lets `process` accept connections from now on.
     pub fn process_up(&mut self, process: Process) {
         self.up.insert(process);
     }
 
-    /// A process is gone. Its kernel ends its connections, unless the power of its host is gone as well.
+    /// Handles the end of `process`. Its kernel closes its connections, unless the host has lost its power too.
     pub fn process_down(&mut self, now: Time, process: Process, power_too: bool) {
         self.up.remove(&process);
         let links: Vec<(Link, Side)> = self.ends_of(process).collect();
@@ -243,7 +243,7 @@ impl<M: Clone> Network<M> {
             if power_too {
                 let connection = self.links.get_mut(&link).expect("listed above");
                 connection.open[side as usize] = false;
-                // Whoever sends to it once it is back hears that there is no such connection; until then, nothing.
+                // The peer notices nothing until the process is back, and resets the connection.
                 connection.silent = true;
             } else {
                 self.close(now, link, side);
@@ -254,7 +254,7 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// A process that is back answers old connections with a reset.
+    /// Handles the restart of `process`, which resets its old connections.
     pub fn process_back(&mut self, now: Time, process: Process) {
         self.up.insert(process);
         let stale: Vec<Link> = self
@@ -344,7 +344,7 @@ impl<M: Clone> Network<M> {
         self.stranding.iter().any(|(other, _)| *other == kinds)
     }
 
-    /// One end closes the connection; the other hears of it after all that was sent before.
+    /// Closes one end of a connection. The other end learns of that after all frames that were sent before.
     pub fn close(&mut self, now: Time, link: Link, from: Side) {
         let Some(connection) = self.links.get_mut(&link) else {
             return;
@@ -352,7 +352,7 @@ impl<M: Clone> Network<M> {
         if !std::mem::replace(&mut connection.open[from as usize], false) {
             return;
         }
-        // What was on the way here will not be read.
+        // The frames in flight towards the closed end are dropped.
         let here = &mut connection.towards[from as usize];
         here.queue.clear();
         here.bytes = 0;
@@ -360,7 +360,7 @@ impl<M: Clone> Network<M> {
         self.forget_closed();
     }
 
-    /// Both ends lose the connection, in the middle of whatever was on the way.
+    /// Resets a connection at both ends. Some frames in flight are lost.
     pub fn reset(&mut self, now: Time, link: Link) {
         for side in [Side::Caller, Side::Callee] {
             let Some(connection) = self.links.get_mut(&link) else {
@@ -389,20 +389,20 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// A connection falls silent both ways; nobody is told.
+    /// Stops all delivery on a connection, without notice to either end.
     pub fn silence(&mut self, link: Link) {
         if let Some(connection) = self.links.get_mut(&link) {
             connection.silent = true;
         }
     }
 
-    /// The connections that stand, in order.
+    /// Returns the established connections, in the order of their ids.
     pub fn established(&self) -> Vec<Link> {
         let standing = self.links.iter().filter(|(_, c)| c.open == [true, true] && !c.silent);
         standing.map(|(link, _)| *link).collect()
     }
 
-    /// All connections that fell silent are cut, so that healing does not wait for timeouts alone.
+    /// Resets all silent connections, so that healing does not depend on timeouts alone.
     pub fn end_silence(&mut self, now: Time) {
         let silent: Vec<Link> = self.links.iter().filter(|(_, c)| c.silent).map(|(l, _)| *l).collect();
         for link in silent {
@@ -440,7 +440,7 @@ impl<M: Clone> Network<M> {
         self.rng.spread(self.options.delay) + extra
     }
 
-    /// Blocks or opens a way, one direction. Several faults may block the same way.
+    /// Blocks or unblocks the direction from `from` to `to`. Several faults may block the same direction.
     pub fn block(&mut self, now: Time, from: Process, to: Process, blocked: bool) {
         let count = self.blocked.entry((from, to)).or_default();
         if blocked {
@@ -454,7 +454,7 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// Opens all ways and lets everything be as quick as it should.
+    /// Unblocks all directions, and removes all extra delays.
     pub fn heal(&mut self, now: Time) {
         let blocked: Vec<(Process, Process)> = std::mem::take(&mut self.blocked).into_keys().collect();
         for (from, to) in blocked {
@@ -468,7 +468,7 @@ impl<M: Clone> Network<M> {
         self.end_silence(now);
     }
 
-    /// Everything to and from a process takes longer; zero ends that.
+    /// Adds the delay `extra` to all traffic to and from `process`. Zero removes the delay.
     pub fn slow(&mut self, process: Process, extra: Duration) {
         if extra.is_zero() {
             self.slow.remove(&process);
@@ -499,7 +499,7 @@ impl<M: Clone> Network<M> {
         self.blocked.contains_key(&(from, to))
     }
 
-    /// What waited on a way that is open again arrives soon, in its order.
+    /// Schedules the items that have waited in a direction that is unblocked again, in their order.
     fn release(&mut self, now: Time, from: Process, to: Process) {
         let mut due = Vec::new();
         for (link, connection) in &mut self.links {
@@ -539,7 +539,7 @@ impl<M: Clone> Network<M> {
         self.outbox.push((arrival, NetEvent::Arrive { link, at }));
     }
 
-    /// An entry of the schedule is due: what is to be handed to whom, if anything.
+    /// Handles an event that is due. Returns the receiving process and its delivery, if there is one.
     pub fn handle(&mut self, now: Time, event: NetEvent<M>) -> Option<(Process, Delivery<M>)> {
         match event {
             NetEvent::Message { from, to, message } => {
@@ -660,7 +660,7 @@ mod tests {
             self.schedule.now()
         }
 
-        /// Everything that arrives until nothing is under way.
+        /// Runs the network until it is idle, and returns all deliveries.
         fn settle(&mut self) -> Vec<(Process, String)> {
             let mut seen = Vec::new();
             loop {

@@ -13,13 +13,13 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// Nodes that are to be empty at the same time, at the most.
+/// Maximum number of nodes that drain at the same time.
 pub(super) const DRAINING_MAX: usize = 2;
 
-/// After this time at the most an operator thinks better of it, if ever.
+/// Maximum duration of a temporary drain.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(12);
 
-/// As meta calls a node.
+/// Returns the id that the metadata servers have given to `node`.
 fn id_of(state: &State, node: u8) -> Option<NodeId> {
     let name = Process::Node(node).to_string();
     let mut nodes = state.nodes().iter();
@@ -27,13 +27,13 @@ fn id_of(state: &State, node: u8) -> Option<NodeId> {
 }
 
 impl World {
-    /// Whether a node is to hold nothing.
+    /// Whether `node` is being drained.
     pub(super) fn is_draining(&self, state: &State, node: u8) -> bool {
         let known = id_of(state, node).and_then(|id| state.nodes().get(&id));
         known.is_some_and(|known| known.draining.is_some())
     }
 
-    /// A node that is there is to hold nothing, often for a while only.
+    /// Drains a random node that is present, often only for a while.
     pub(super) fn drain_one(&mut self) -> Result<(), Violation> {
         let there = (0..self.options.nodes).filter(|node| !self.losses.holds(Process::Node(*node)));
         let there: Vec<u8> = there.collect();
@@ -57,13 +57,13 @@ impl World {
         self.drain(id, true)
     }
 
-    /// What an operator wants of a node.
+    /// Lets the operator start or end the drain of `node`.
     pub(super) fn drain(&mut self, node: NodeId, drain: bool) -> Result<(), Violation> {
         let request = operator::OperatorRequest::Drain(node, drain);
         self.deliver(Process::Operator, Input::Operator(request))
     }
 
-    /// One more node is there, with an empty device. If all are there, a seed about space changes a weight.
+    /// Adds a node with an empty device. If none is left to add, a seed about space changes a weight instead.
     pub(super) fn add_node(&mut self) -> Result<(), Violation> {
         match self.losses.to_come.pop_first() {
             Some(node) => {
@@ -76,7 +76,7 @@ impl World {
         Ok(())
     }
 
-    /// What came of it, for the figures: nodes that were emptied, and added ones that have got replicas.
+    /// Counts the nodes that were emptied, and the added nodes that have received replicas.
     pub(super) fn count_operations(&mut self) {
         let first = self.options.nodes - self.options.late_nodes;
         let Some((_, state)) = self.meta_states().next() else {
@@ -106,7 +106,7 @@ mod tests {
     use crate::sim::swarm::Scenario;
     use crate::sim::trace::Keep;
 
-    /// Three nodes, and a fourth that an operator adds; one of them is drained at times. Nothing else goes wrong.
+    /// Returns a seed with three nodes, and a fourth that the operator adds. Drains are its only other faults.
     fn with_an_operator(seed: u64) -> Options {
         let weights = FaultKind::ALL.map(|kind| u32::from(kind.is_operation()));
         let mut options = Options {

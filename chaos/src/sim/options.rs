@@ -15,41 +15,43 @@ use super::network::NetworkOptions;
 use super::qos::QosLoad;
 use super::swarm::{Draw, Feature, Overrides, Part, Scenario};
 
-/// A new volume has one group for each so many bytes.
+/// A new volume gets one group for each multiple of this size in bytes.
 pub(super) const BYTES_PER_GROUP: u64 = 16 << 30;
 
-/// Blocks of volumes whose devices may be full: so many that some are always written for the first time.
+/// The extra region (first block and count) in seeds with full devices. It is so large that some writes always need new
+/// space.
 pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 
 /// Configuration and workload of one simulated volume.
 #[derive(Clone, Debug)]
 pub struct VolumeOptions {
-    /// Its size in bytes: it decides how many groups there are.
+    /// Size of the volume in bytes, which determines its number of groups.
     pub bytes: u64,
-    /// Whether its first groups are full, so that a growth adds more.
+    /// Whether the volume's first groups are full, so that a growth adds more groups.
     pub gains_groups: bool,
-    /// Where I/O goes: runs of blocks, first and count. They cross the borders of chunks and groups.
+    /// The runs of blocks that guests use, as first block and count. They cross the borders of chunks and groups.
     pub regions: Vec<(u64, u64)>,
-    /// Operations of one client at once.
+    /// Maximum number of operations that one guest has in flight.
     pub depth: usize,
-    /// How often each kind of operation comes: read, write, partial write, discard, write-zeroes, flush, status.
+    /// The weight of each kind of operation: read, write, partial write, discard, write-zeroes, flush, status.
     pub mix: [u32; 7],
-    /// Operations that go on with a scan, in place of what `mix` says: per thousand.
+    /// Operations that continue a sequential scan instead of following `mix`, per thousand.
     pub scan_permille: u32,
-    /// Blocks of one operation at the most.
+    /// Maximum number of blocks in one operation.
     pub blocks_max: u64,
-    /// Time between an answer and the next operation.
+    /// Typical pause between a response and the guest's next operation.
     pub think: Duration,
-    /// `R`: its replicas.
+    /// Number of replicas (`R`).
     pub copies: u8,
-    /// `W`: how many of them each write needs.
+    /// Number of replicas that must store each write (`W`).
     pub write_quorum: u8,
     /// Whether one replica is enough to write when no more are in sync.
     pub allow_single_replica: bool,
 }
 
 impl VolumeOptions {
-    /// The layout of this volume, or of a clone of it, at this first size. It does not follow the tiny devices.
+    /// Returns the layout of this volume, or of a clone, with the initial size `bytes`. It ignores the tiny size of the
+    /// simulated devices.
     pub(super) fn layout(&self, bytes: u64) -> Option<Layout> {
         let groups = (bytes / BYTES_PER_GROUP).clamp(1, 32);
         match self.gains_groups {
@@ -58,12 +60,12 @@ impl VolumeOptions {
         }
     }
 
-    /// As a volume is created with so many replicas and nothing said about its quorum.
+    /// Sets the number of replicas, and the default write quorum for it.
     pub(super) fn set_copies(&mut self, copies: u8) {
         (self.copies, self.write_quorum) = (copies, copies / 2 + 1);
     }
 
-    /// Whether nothing can be written while one of them is away, as with two replicas.
+    /// Whether writes must wait while any replica is missing, as they do with two replicas.
     pub fn needs_all_replicas(&self) -> bool {
         self.copies == self.write_quorum && !self.allow_single_replica
     }
@@ -72,37 +74,37 @@ impl VolumeOptions {
 /// Size and timing of the simulated disks.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskOptions {
-    /// Usual time of a read or write.
+    /// Typical latency of a read or write.
     pub latency: Duration,
-    /// Usual time of a flush.
+    /// Typical latency of a flush.
     pub flush_latency: Duration,
-    /// Time for each block, during which the disk serves no other one. With zero it is never saturated.
+    /// Transfer time of each block, during which the disk serves no other one. With zero, the disk is never saturated.
     pub block_time: Duration,
-    /// Whether completed writes are lost with the power.
+    /// Whether a power cut may lose completed writes that were not flushed.
     pub volatile_cache: bool,
-    /// Its length.
+    /// Size of each disk in bytes.
     pub bytes: u64,
 }
 
 /// Frequency, duration and mix of the faults injected during the load phase.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultOptions {
-    /// Time from one fault to the next; none at all if zero.
+    /// Typical time from one fault to the next.
     pub interval: Duration,
-    /// How long one lasts.
+    /// Typical duration of a fault.
     pub span: Duration,
-    /// How often each kind comes, as `FaultKind` counts them.
+    /// The relative frequency of each fault, indexed by `FaultKind`.
     pub weights: [u32; FaultKind::COUNT],
 }
 
 /// The fate of the volumes after the final read. In every case the cluster must restore all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
-    /// Their holders keep them.
+    /// The holders keep their volumes.
     Held,
-    /// They are released, and repair workers come where something is to be done.
+    /// The holders release their volumes, and repair workers do the remaining work.
     Released,
-    /// Their holders die without a word.
+    /// The holders are killed, and release nothing.
     Abandoned,
 }
 
@@ -110,70 +112,70 @@ pub enum Ending {
 /// use few blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Focus {
-    /// No focus: any mix of all deeds.
+    /// Users do a random mix of all snapshot operations.
     Mixed,
-    /// They take and delete snapshots.
+    /// Users take and delete snapshots.
     Merges,
-    /// They take snapshots of several volumes.
+    /// Users take snapshots of several volumes at once.
     Instants,
-    /// They clone and flatten.
+    /// Users clone snapshots, and flatten the clones.
     Clones,
-    /// They stop guests, and roll back.
+    /// Users stop guests, and roll volumes back.
     Rollbacks,
 }
 
 /// The complete configuration of one simulation, derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// From which it all follows.
+    /// The seed from which all random choices are derived.
     pub seed: u64,
     /// The seed's scenario and features, from which the other fields follow.
     pub draw: Draw,
-    /// Metadata servers.
+    /// Number of metadata servers.
     pub metas: u8,
-    /// Storage nodes, one device each.
+    /// Number of storage nodes. Each has one device.
     pub nodes: u8,
-    /// The last so many of them are not there from the start: an operator adds them.
+    /// Number of the last nodes that are absent at the start. The operator adds them later.
     pub late_nodes: u8,
-    /// Clients.
+    /// Number of clients.
     pub clients: u8,
-    /// Volumes.
+    /// The configuration and workload of each volume.
     pub volumes: Vec<VolumeOptions>,
-    /// Whether the limits of the components are as small as they go.
+    /// Whether the components get very small limits, so that a short run reaches them.
     pub tiny_limits: bool,
     /// Whether nodes run on the model of a store in place of production's.
     pub model_store: bool,
-    /// Length of the first phase.
+    /// Duration of the phase with load and faults.
     pub faulty: Duration,
-    /// Operations in the first phase at the most.
+    /// Maximum number of operations in the phase with load and faults.
     pub ops_max: u32,
-    /// Acknowledged writes of which it is looked at once whether enough devices hold them: per thousand.
+    /// Acknowledged writes whose durability on a quorum is checked at once, per thousand.
     pub probe_permille: u32,
-    /// Clocks run this many millionths fast or slow at the most.
+    /// Maximum drift of each process's clock, in millionths.
     pub drift_ppm: u64,
-    /// The network.
+    /// Latency and fault rates of the network.
     pub network: NetworkOptions,
-    /// The disks.
+    /// Size and timing of the disks.
     pub disk: DiskOptions,
-    /// The faults.
+    /// Frequency, duration and mix of the faults.
     pub faults: FaultOptions,
     /// Only one node is ever at fault, so that no I/O may wait for long.
     pub single_fault: bool,
-    /// Dirty maps overflow easily, and each fault waits until those of two healthy members have.
+    /// Whether dirty maps overflow easily. Each fault then waits until the maps of two healthy members have overflowed.
     pub overflows: bool,
-    /// Devices are lost for good, one after the other: what was on them is made anew elsewhere.
+    /// Whether devices are lost permanently, so that their replicas must be rebuilt elsewhere.
     pub loss: bool,
-    /// Of these, whether devices may be lost at any moment, above all while another member is being ejected.
+    /// With `loss`: whether a device may be lost at any moment, above all while another member is being ejected.
     pub race: bool,
-    /// Nodes stand in so many racks, and replicas lie in distinct ones; in distinct hosts if zero.
+    /// Number of racks over which replicas are spread. With zero, they are spread over hosts.
     pub racks: u8,
-    /// How long a device may be down before its replicas are made anew elsewhere.
+    /// Time for which a device may be down before its replicas are rebuilt elsewhere.
     pub rebuild_after: Duration,
-    /// What becomes of the volumes when all is over.
+    /// What happens to the volumes after the final read.
     pub ending: Ending,
     /// The device of one node is faulty: in the scenario `corruption`, or by a feature of `bad_disk`.
     pub rot: bool,
-    /// How often all metadata is lost and recovered.
+    /// Number of times that all metadata is lost and recovered.
     pub recoveries: u8,
     /// Guests have names, and come back when their clients restart.
     pub names: bool,
@@ -197,9 +199,9 @@ pub struct Options {
     pub size: bool,
     /// Whether the seed is about schedules, the trash and expiry.
     pub schedules: bool,
-    /// Whether such a seed is about start times and retention by the calendar instead.
+    /// With `schedules`: whether the seed is about start times and retention by the calendar instead.
     pub calendar: bool,
-    /// Whether such a seed is about backups of several volumes as one set instead.
+    /// With `schedules`: whether the seed is about backups of several volumes as one set instead.
     pub sets: bool,
     /// Whether the seed is about remote hosts.
     pub initiators: bool,
@@ -209,9 +211,9 @@ pub struct Options {
     pub sizes: Option<Sizes>,
     /// Users work with snapshots, clones and rollbacks.
     pub snapshots: bool,
-    /// What they do most.
+    /// The snapshot operations that users concentrate on.
     pub focus: Focus,
-    /// A planted bug.
+    /// The bug that is deliberately planted in the product, if any.
     pub planted: Planted,
 }
 
@@ -394,8 +396,7 @@ impl Options {
         quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
     }
 
-    /// All volumes have so many replicas, or one in every place that there is from the start; two at least where
-    /// devices are lost or lie.
+    /// Gives all volumes `copies` replicas, but at most one for each initial failure domain, and at least `copies_min`.
     pub fn set_copies(&mut self, copies: u8) {
         let copies = copies.min(self.places()).max(self.copies_min());
         for volume in &mut self.volumes {
@@ -424,7 +425,7 @@ impl Options {
 
     fn use_devices(&mut self) {
         (self.devices, self.clients) = (true, 3);
-        // Meta needs seconds to believe in a death.
+        // The metadata servers need several seconds to consider a guest dead.
         self.faulty = self.faulty.max(Duration::from_secs(25));
         self.faults.interval *= 2;
         self.pace();
@@ -482,18 +483,19 @@ impl Options {
         }
     }
 
-    /// Failure domains that have a node from the start.
+    /// Returns the number of failure domains that have a node from the start.
     fn places(&self) -> u8 {
         let nodes = self.nodes - self.late_nodes;
         if self.racks > 0 { nodes.min(self.racks) } else { nodes }
     }
 
-    /// Nothing is promised about an only replica on a device that is lost or lies.
+    /// Returns the lowest number of replicas. Nothing is promised about the only replica on a device that is lost or
+    /// corrupts data.
     pub(super) fn copies_min(&self) -> u8 {
         if self.loss || self.rot { 2 } else { 1 }
     }
 
-    /// Most volumes have three replicas, and the others any number that there are places for from the start.
+    /// Draws the replicas of each volume. Most keep three, and the others get any number that the initial nodes allow.
     fn choose_copies(&mut self) {
         let rng = &mut Rng::stream(self.seed, "copies");
         let places = self.places();
@@ -502,7 +504,7 @@ impl Options {
             match rng.below(20) {
                 0..7 => {
                     volume.set_copies(2);
-                    // What one replica alone has may be lost with the next device, unless losses wait for it to be
+                    // A write on a single replica could be lost with the next device, unless losses wait until it is
                     // copied.
                     volume.allow_single_replica |= self.loss && !self.race && rng.permille(250);
                 }
@@ -515,8 +517,8 @@ impl Options {
         }
     }
 
-    /// Room for losses: more nodes, time for replicas to be made anew, and no volume that one replica is enough for,
-    /// since that may be the one that is lost.
+    /// Configures a seed that loses devices: more nodes, time for rebuilds, and no volume that writes to a single
+    /// replica, which might be the one that is lost.
     fn lose(&mut self, rng: &mut Rng) {
         (self.loss, self.race) = (true, self.draw.scenario == Scenario::RacingLoss);
         (self.nodes, self.racks) = *rng.pick(&[(3, 0), (4, 0), (5, 0), (6, 0), (6, 3), (7, 4), (7, 4)]);
@@ -547,7 +549,7 @@ impl Options {
         self.volumes.iter_mut().for_each(|volume| volume.gains_groups = true);
     }
 
-    /// Lets some kinds of fault come beside those that the seed has chosen.
+    /// Adds the kinds of fault that `which` selects to those that the seed has drawn.
     pub(super) fn add_faults(&mut self, which: impl Fn(FaultKind) -> bool) {
         let others: u32 = self.faults.weights.iter().sum();
         for kind in FaultKind::ALL.into_iter().filter(|kind| which(*kind)) {
@@ -555,8 +557,8 @@ impl Options {
         }
     }
 
-    /// Lets the operations last for as long as the faults do: without that, quick guests are done before much goes
-    /// wrong.
+    /// Slows the guests down, so that their operations last as long as the faults. Otherwise fast guests would finish
+    /// before most faults.
     pub(super) fn pace(&mut self) {
         let at_once: usize = self.volumes.iter().map(|volume| volume.depth).sum();
         let pace = self.faulty * u32::try_from(at_once).expect("few") / self.ops_max;
@@ -569,7 +571,7 @@ impl Options {
 fn volume(rng: &mut Rng) -> VolumeOptions {
     let chunk_blocks = u64::from(BLOCKS_PER_CHUNK);
     let groups = *rng.pick(&[1, 1, 2, 3]);
-    // Some volumes end in the middle of a chunk, and of a block's worth of sectors never.
+    // Some volumes end in the middle of a chunk, but none in the middle of a block.
     let tail = rng.pick(&[0, CHUNK_BYTES / 2, 4096 * 37]);
     let bytes = if groups == 1 {
         rng.within(1, 4) * CHUNK_BYTES + tail
@@ -645,7 +647,7 @@ fn faults(rng: &mut Rng, calm: bool) -> FaultOptions {
     if calm || weights.iter().all(|weight| *weight == 0) {
         weights = [0; FaultKind::COUNT];
     }
-    // How many faults last at once on average: with too many, nothing gets done that could go wrong.
+    // The average number of concurrent faults is limited, because a cluster that does no work shows no bugs.
     let span_ms = *rng.pick(&[50, 300, 1000, 2500]);
     let at_once_percent = *rng.pick(&[20, 50, 100, 250]);
     FaultOptions {

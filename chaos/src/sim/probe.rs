@@ -23,8 +23,8 @@ pub(super) struct ProbedDevice {
 }
 
 impl World {
-    /// After the first operation of an attachment: enough devices would remember its generation if all power failed
-    /// now, or an older holder could go on.
+    /// Checks, after the first operation of an attachment, that enough devices would keep its generation through a
+    /// power cut. Otherwise an older holder could continue.
     pub(super) fn probe_seal(&mut self, session: usize, generation: Generation) -> Result<(), Violation> {
         let session = &mut self.sessions[session];
         if generation == Generation::NONE || session.seal_probed == Some(generation) {
@@ -83,7 +83,8 @@ impl World {
         disk.has_lied() && recovered.is_none_or(|commit| commit < disk.durable_commit)
     }
 
-    /// What a node's device would be after a power cut now; `None` for one that has lied so that it may be refused.
+    /// Opens a copy of the device of `node` as a power cut would leave it now. Returns `None` if a fault may have made
+    /// it unusable, and the store refuses it.
     pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Violation> {
         let image = self.power_cut_image(node);
         self.open_image(node, image)
@@ -122,7 +123,7 @@ impl World {
         })
     }
 
-    /// Looks at the first block of an acknowledged write on every member of its group.
+    /// Checks that the first block of an acknowledged write is durable on enough members of its group.
     pub(super) fn probe(&mut self, number: OpNumber, volume: usize) -> Result<(), Violation> {
         if self.history.may_be_undone(self.history.op(number)) {
             return Ok(());
@@ -183,9 +184,9 @@ impl World {
         Err(self.broken("what is acknowledged is durable on a quorum", words))
     }
 
-    /// The nodes in sync by the newest configuration of a group that any metadata server has applied: while that is not
-    /// known to the holder, writes have the quorum of both. `None` while some of the servers can't be looked at, or all
-    /// have just started and know of no group yet.
+    /// Returns the in-sync nodes in the newest configuration of `group` that a metadata server has applied. Until the
+    /// holder knows that configuration, its writes have a quorum in both. Returns `None` while a server is down, or
+    /// none knows the group yet.
     pub(super) fn in_sync_nodes(&self, group: GroupId) -> Option<Vec<u8>> {
         if self.meta_states().count() < usize::from(self.options.metas) {
             return None;
@@ -201,8 +202,8 @@ impl World {
         )
     }
 
-    /// Whether a block has the operation's content, or what may have replaced it: something that was not answered
-    /// before the operation was called.
+    /// Checks that `content` is what `op` wrote to `block`, or what a write may have replaced it with that had not
+    /// ended before `op` began.
     pub(super) fn covers(&self, op: &Op, block: u64, content: &Bytes) -> Result<(), String> {
         let first = block * SECTORS_PER_BLOCK as u64;
         for (i, number) in (first..).take(SECTORS_PER_BLOCK).enumerate() {

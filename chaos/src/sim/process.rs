@@ -13,8 +13,8 @@ pub enum Process {
     Node(u8),
     /// A client with its volumes.
     Client(u8),
-    /// What repairs volumes on a node. In production it is part of the node's process; here it ends with that, and can
-    /// be at fault alone, too.
+    /// The repair worker of a node. In production it is a part of the node's process. Here it ends with that process,
+    /// but can also fail alone.
     RepairWorker(u8),
     /// A process that executes backup jobs. Only seeds about schedules have any.
     Mover(u8),
@@ -25,7 +25,7 @@ pub enum Process {
 }
 
 impl Process {
-    /// For the hash chain of the trace.
+    /// Returns the number that stands for the process in the trace's hash chain.
     pub fn number(self) -> u64 {
         match self {
             Process::Meta(i) => u64::from(i),

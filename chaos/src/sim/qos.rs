@@ -18,7 +18,7 @@ use crate::checker::history::Violation;
 pub(super) const GREEDY: u8 = 2;
 /// The queue depths of the guests: one with a floor, one with a weight, the greedy one, and one with a limit.
 const DEPTHS: [usize; 4] = [64, 96, 160, 12];
-/// The depth of the device adapts meanwhile, and the burst ends.
+/// Time before the measurement, in which the device's queue depth adapts and the bursts end.
 const WARM_UP: Duration = Duration::from_secs(4);
 const MEASURED: Duration = Duration::from_secs(4);
 
@@ -54,7 +54,7 @@ impl Options {
     }
 }
 
-/// A limit has a burst of twice its rate for a second.
+/// Returns the settings with these rates. The limit allows a burst of twice its rate for one second.
 fn qos(iops: u64, floor_iops: u64, weight: u64) -> Qos {
     let iops = Rate {
         per_second: iops as u32,
@@ -98,7 +98,7 @@ impl World {
         })
     }
 
-    /// Takes the place of the load with faults. The limits come when the volumes are attached already.
+    /// Runs the saturating load, in place of the load with faults. The limits are set after the volumes are attached.
     pub(super) fn saturate(&mut self) -> Result<(), Violation> {
         let rng = &mut Rng::stream(self.options.seed, "qos");
         let floor = rng.within(150, 300);

@@ -25,7 +25,7 @@ use super::trace::{Keep, Trace};
 use super::world::{Event, SessionPhase, Slot, World};
 use crate::checker::history::{Checked, Op, Violation};
 
-/// Virtual time that setting up may take.
+/// Virtual time in which the cluster must start and create its volumes.
 const SET_UP_BOUND: Duration = Duration::from_secs(60);
 /// Virtual time in which, after everything has healed, all I/O must complete.
 const COMPLETE_BOUND: Duration = Duration::from_secs(60);
@@ -40,55 +40,55 @@ const FAULT_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Round trips with a durable write that one operation may need: it may queue behind others on its blocks, read before
 /// it writes, and meet latencies far above their mean.
 const ROUND_TRIPS_MAX: u32 = 32;
-/// Events of one world at the most: more are a loop.
+/// Maximum number of events in one simulation. More indicate an endless loop.
 const EVENTS_MAX: u64 = 20_000_000;
-/// Bytes under way in one direction of one connection at the most, with room for what a peer's limits allow.
+/// Maximum number of bytes in flight in one direction of a connection. It exceeds what the limits of a peer allow.
 const LINK_BYTES_MAX: usize = 80 << 20;
-/// Entries of the schedule at the most.
+/// Maximum number of scheduled events.
 const SCHEDULE_MAX: usize = 200_000;
 
 /// Result of running one seed.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Which seed.
+    /// The seed that was run.
     pub seed: u64,
-    /// What is broken; `None` if nothing is.
+    /// The violation that the seed has found, or `None` if it has passed.
     pub broken: Option<Violation>,
     /// The seed's scenario and features.
     pub draw: Draw,
-    /// What the seed chose.
+    /// A description of the seed's configuration.
     pub options: String,
-    /// How much was done.
+    /// The counts of the seed's work and faults.
     pub stats: Stats,
-    /// The end of the trace's hash chain.
+    /// The hash of the entire trace. Two runs of a seed must give the same one.
     pub hash: u64,
 }
 
-/// How long a fetch may take to end, once all are well.
+/// Virtual time in which all fetches between nodes must end, once the faults have ended.
 const FETCHES_BOUND: Duration = Duration::from_secs(10);
 
 /// Statistics of one simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
-    /// Events.
+    /// Number of events in the trace.
     pub events: u64,
-    /// Operations that were called.
+    /// Number of operations that guests have submitted.
     pub ops: u64,
-    /// Operations that were done.
+    /// Number of operations that have succeeded.
     pub done: u64,
-    /// Operations that ended with an error, by kind.
+    /// Number of operations that have failed, by kind of error.
     pub errors: BTreeMap<String, u64>,
-    /// Sessions.
+    /// Number of sessions, each of which is one client's use of one volume.
     pub sessions: u64,
-    /// Frames that arrived.
+    /// Number of frames that have arrived.
     pub frames: u64,
-    /// Replicas that coordinators sent, and that arrived.
+    /// Number of repair and resync copies that have arrived from a coordinator.
     pub copies: u64,
-    /// Replicas whose content nodes got from each other.
+    /// Number of repair and resync copies that went directly from node to node.
     pub fetched: u64,
-    /// How often each fault struck.
+    /// Number of faults and other counted events, by name.
     pub faults: BTreeMap<&'static str, u64>,
-    /// How often each thing was done with snapshots.
+    /// Number of snapshot operations, by kind.
     pub snapshots: BTreeMap<&'static str, u64>,
     /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
@@ -98,9 +98,9 @@ pub struct Stats {
     pub excuses: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,
-    /// Acknowledged writes of which it was looked at once whether enough devices hold them.
+    /// Number of acknowledged writes whose durability on a quorum was checked at once.
     pub probes: u64,
-    /// Blocks whose history was checked.
+    /// Number of blocks whose history was checked.
     pub blocks: u64,
     /// CPU time, in microseconds.
     pub cpu_us: u64,
@@ -124,7 +124,7 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Panics of simulated worlds become verdicts, without a word on standard error. Panics elsewhere are as loud as ever.
+/// Silences panics inside a simulation, and records them for its verdict. Other panics are printed as usual.
 pub fn install_panic_hook() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
@@ -144,12 +144,12 @@ pub fn install_panic_hook() {
     });
 }
 
-/// Runs a seed. The trace is given back with as much text as was asked for.
+/// Runs a seed, and returns its report and its trace. `keep` selects how much text the trace has.
 pub fn run_seed(seed: u64, overrides: &Overrides, keep: Keep) -> (Report, Trace) {
     run(Options::new(seed, overrides), keep)
 }
 
-/// Runs a world of these options.
+/// Runs one simulation with `options`.
 pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     run_script(options, keep, World::live)
 }
@@ -211,7 +211,7 @@ impl World {
         self.prolong_faults()?;
         self.heal()?;
         if self.options.loss {
-            // Who is in sync, and so who is needed, is known for sure when all metadata servers are up again.
+            // The in-sync sets, and so the nodes that are needed, are certain only once all metadata servers are up.
             self.run_until(COMPLETE_BOUND, |world| world.newest_groups().is_some())?;
             self.call_back_who_is_needed();
             self.undrain_for_lost_devices()?;
@@ -284,7 +284,7 @@ impl World {
         }
     }
 
-    /// Lets things happen until a condition holds. `Ok(false)` when the span has passed without it.
+    /// Runs the simulation until `done` holds. Returns `Ok(false)` if that does not happen within `span`.
     pub(super) fn run_until(
         &mut self,
         span: Duration,
@@ -374,7 +374,7 @@ impl World {
         Ok(())
     }
 
-    /// Every operation ends, and every volume that is being opened or closed is.
+    /// Waits until all operations, opens and closes have ended, and fails if one that has no excuse does not.
     pub(super) fn complete(&mut self) -> Result<(), Violation> {
         let unfinished = |world: &World, excuses_clones: bool| {
             let ended = |(process, slot): (&Process, &Slot)| {
@@ -459,7 +459,7 @@ impl World {
         ))
     }
 
-    /// Someone reads all that was ever touched: what was acknowledged is there.
+    /// Reads all blocks that guests have used, so that the history shows any lost write.
     pub(super) fn read_everything(&mut self) -> Result<(), Violation> {
         for volume in 0..self.volumes.len() {
             let mut attempts = 0;
@@ -480,7 +480,7 @@ impl World {
         Ok(())
     }
 
-    /// A session that is attached last, or a new one.
+    /// Returns the session that has attached `volume` last, or a new one. `fresh` prefers a new one.
     fn session_for(&mut self, volume: usize, fresh: bool) -> Result<usize, Violation> {
         let of_volume = self.sessions.iter().enumerate();
         let open = of_volume.filter(|(_, s)| s.volume == volume && s.phase == SessionPhase::Open);
@@ -488,7 +488,7 @@ impl World {
         let fresh = fresh || self.rng.permille(500);
         let fresh = fresh || newest.is_some_and(|newest| self.waits_for_room(&self.sessions[newest]));
         if newest.is_none() {
-            // Those who have a session are about to release it.
+            // The remaining sessions are about to close.
             self.run_until(COMPLETE_BOUND, |world| !world.free_clients(volume).is_empty())?;
         }
         let free = self.free_clients(volume);
@@ -502,7 +502,7 @@ impl World {
         }
     }
 
-    /// `Ok(false)` when it turned out that another attachment had taken over.
+    /// Reads all regions of `volume` in `session`. Returns `Ok(false)` if another attachment has taken over.
     fn read_volume(&mut self, volume: usize, session: usize) -> Result<bool, Violation> {
         let opened = self.run_until(COMPLETE_BOUND, |world| {
             world.sessions[session].phase != SessionPhase::Opening
@@ -530,7 +530,7 @@ impl World {
         Ok(self.sessions[session].phase == SessionPhase::Open)
     }
 
-    /// What nodes still want of each other.
+    /// Describes a node that still waits for fetches from other nodes, if there is one.
     fn fetching(&self) -> Option<String> {
         self.slots.iter().find_map(|(process, slot)| {
             let Actor::Node(actor) = slot.actor.as_ref()? else {
@@ -553,7 +553,7 @@ impl World {
         let volume = &known.created.volume;
         let bound = |it: Redundancy| match it.replicas > it.write_quorum {
             true => Some(WAIT_BOUND),
-            // Once that one was ejected the others are enough.
+            // Once the faulty node is ejected, the others are enough.
             false if volume.allow_single_replica && it.replicas > 1 => Some(WAIT_BOUND + self.setup.eject_after()),
             false => None,
         };
@@ -562,7 +562,7 @@ impl World {
         all.try_fold(WAIT_BOUND, |longest, it| Some(longest.max(bound(it)?)))
     }
 
-    /// With one node at fault, and meta and the other nodes well, nobody waits for long.
+    /// Checks that no operation has waited for long, in a seed in which only one node is ever at fault.
     fn check_waits(&mut self) -> Result<(), Violation> {
         if !self.options.single_fault {
             return Ok(());
@@ -597,7 +597,7 @@ impl World {
         Err(self.broken("with one node at fault nothing waits for long", words))
     }
 
-    /// Nothing has grown without a bound.
+    /// Checks that no queue has grown beyond its bound, and that all fetches end.
     fn check_bounds(&mut self) -> Result<(), Violation> {
         let promise = "queues are bounded";
         if self.net.bytes_max > LINK_BYTES_MAX {
@@ -669,7 +669,7 @@ mod tests {
         assert!(full > 0, "no device was ever full");
     }
 
-    /// A world in which one node of four is lost, nothing else goes wrong, and nobody holds the volumes in the end.
+    /// Returns a seed whose only fault is the loss of one node of four, and whose volumes are released in the end.
     fn with_a_node_lost(rebuild_after: Duration) -> Options {
         let weights = FaultKind::ALL.map(|kind| u32::from(kind == FaultKind::NodeLost));
         let mut options = Options {

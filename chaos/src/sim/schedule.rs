@@ -27,7 +27,7 @@ impl<E> PartialOrd for Entry<E> {
 
 impl<E> Ord for Entry<E> {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        // The heap gives the greatest first; the earliest is wanted.
+        // The order is reversed, because the heap returns its greatest entry and the earliest is needed.
         (other.at, other.order).cmp(&(self.at, self.order))
     }
 }
@@ -50,7 +50,7 @@ impl<E> Default for Schedule<E> {
 }
 
 impl<E> Schedule<E> {
-    /// Virtual time.
+    /// Returns the current virtual time.
     pub fn now(&self) -> Time {
         self.now
     }
@@ -65,7 +65,7 @@ impl<E> Schedule<E> {
         });
     }
 
-    /// The next event; time goes on to it.
+    /// Removes and returns the next event, and advances the time to it.
     pub fn next_event(&mut self) -> Option<E> {
         let entry = self.heap.pop()?;
         assert!(entry.at >= self.now, "time went back");
@@ -73,24 +73,24 @@ impl<E> Schedule<E> {
         Some(*entry.event)
     }
 
-    /// Time goes on to `at`, if nothing is to happen before.
+    /// Advances the time to `at`, unless an event is due earlier.
     pub fn advance_to(&mut self, at: Time) {
         if self.next_at().is_none_or(|next| next >= at) {
             self.now = self.now.max(at);
         }
     }
 
-    /// When the next event is.
+    /// Returns the time of the next event.
     pub fn next_at(&self) -> Option<Time> {
         self.heap.peek().map(|entry| entry.at)
     }
 
-    /// How many are to come.
+    /// Returns the number of scheduled events.
     pub fn len(&self) -> usize {
         self.heap.len()
     }
 
-    /// Whether nothing is to come.
+    /// Whether no event is scheduled.
     pub fn is_empty(&self) -> bool {
         self.heap.is_empty()
     }

@@ -68,15 +68,15 @@ pub(super) struct Setup {
     rebuild_after: Duration,
     /// Duration of the phase with faults.
     faulty: Duration,
-    /// Where nodes stand: in so many racks; none if zero.
+    /// Number of racks, or zero if nodes have none.
     racks: u8,
     sizes: Option<Sizes>,
     /// The device that each node has.
     devices: Vec<DeviceId>,
-    /// How many devices there ever were.
+    /// Number of devices created so far, including those that were replaced.
     devices_made: u8,
     logs: BTreeMap<Process, MemoryLogStore>,
-    /// One per node, where nodes run on the model of a store.
+    /// The durable state of each node, if nodes run the model of a store.
     models: Vec<Rc<RefCell<Kept>>>,
     /// Nodes whose devices have no room for new data.
     full: BTreeSet<u8>,
@@ -88,7 +88,7 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    /// For the world of these options.
+    /// Creates the setup of a simulation with `options`.
     pub(super) fn new(options: &Options) -> Setup {
         let mut rng = Rng::stream(options.seed, "setup");
         let members: BTreeMap<u64, Member> = (1..=u64::from(options.metas)).map(|id| (id, member(id))).collect();
@@ -133,23 +133,23 @@ impl Setup {
         }
     }
 
-    /// How long a member is in trouble before holders eject it.
+    /// Returns the time for which a member must fail before its holder ejects it.
     pub(super) fn eject_after(&self) -> Duration {
         self.core.replication.eject_after
     }
 
-    /// The member that a node's device is.
+    /// Returns the id of the current device of `node`.
     pub(super) fn device(&self, node: u8) -> DeviceId {
         self.devices[usize::from(node)]
     }
 
-    /// The node that has a device now.
+    /// Returns the node that has `device` now, if any.
     pub(super) fn node_of(&self, device: &DeviceId) -> Option<u8> {
         let node = self.devices.iter().position(|known| known == device)?;
         Some(u8::try_from(node).expect("few nodes"))
     }
 
-    /// Takes the room on a node's device away, or gives it back. False if that is so already.
+    /// Marks the device of `node` as full, or as having room. Returns whether that is a change.
     pub(super) fn fill(&mut self, node: u8, is_full: bool) -> bool {
         if let Some(model) = self.models.get(usize::from(node)) {
             model.borrow_mut().is_full = is_full;
@@ -165,8 +165,7 @@ impl Setup {
         self.full.iter().copied().collect()
     }
 
-    /// What the store of a node keeps free for data that takes the place of other data: of a full device all that there
-    /// is.
+    /// Returns the limits of the store of `node`. A full device is simulated by reserving all its space for overwrites.
     fn store_of(&self, node: u8, level: Level, disk: &Disk) -> StoreLimits {
         let mut store = self.store.clone();
         store.program_level = level;
@@ -181,7 +180,7 @@ impl Setup {
         (self.racks > 0).then(|| node % self.racks)
     }
 
-    /// The device of a node is formatted anew, or another, empty one takes its place. Its process does not run.
+    /// Formats the device of `node` again, or with `other` replaces it with an empty one. The node must not run.
     pub(super) fn renew(&mut self, node: u8, other: bool, disk: &mut Disk) {
         let id = &mut self.devices[usize::from(node)];
         if other {
@@ -218,7 +217,7 @@ impl Setup {
         !self.devices.iter().all(is_first)
     }
 
-    /// Two nodes, whose processes do not run, have each other's device from now on.
+    /// Exchanges the devices of two nodes, which must not run.
     pub(super) fn swap(&mut self, (a, b): (u8, u8)) {
         self.devices.swap(a.into(), b.into());
         if !self.models.is_empty() {
@@ -230,7 +229,7 @@ impl Setup {
         }
     }
 
-    /// Formats the device of a node, at once.
+    /// Formats the device of `node`, without any virtual time passing.
     pub(super) fn format(&self, node: u8, disk: &mut Disk) {
         if !self.models.is_empty() {
             return;
@@ -263,7 +262,7 @@ impl Setup {
             .expect("the device is good");
     }
 
-    /// Opens the device of a node to look at it.
+    /// Opens the device of `node` for inspection.
     ///
     /// # Errors
     /// In words, when it can't be opened.
@@ -271,7 +270,7 @@ impl Setup {
         self.inspect_device(node, disk.device.clone())
     }
 
-    /// The same for a copy of a node's device to which something has been done.
+    /// Like `inspect`, for a copy of the node's device that the caller may have changed.
     ///
     /// # Errors
     /// In words, when it can't be opened.
@@ -282,7 +281,7 @@ impl Setup {
         }
     }
 
-    /// The clock of a process: it goes on while the process does not run.
+    /// Returns the clock of `process`, which keeps running while the process is down.
     pub(super) fn clock(&self, process: Process, options: &Options) -> Clock {
         let mut rng = Rng::stream(options.seed, &format!("clock-{process}"));
         let drift = rng.within(0, 2 * options.drift_ppm) as i64 - options.drift_ppm as i64;
@@ -293,7 +292,7 @@ impl Setup {
         clock
     }
 
-    /// A process that has just started.
+    /// Creates the actor for a new run of `process`.
     pub(super) fn actor(&mut self, process: Process, run: u32, level: Level, disks: &[Disk], now: Time) -> Actor {
         match process {
             Process::Meta(index) | Process::OldMeta(index) => Actor::Meta(Box::new(MetaActor::new(MetaSetup {
@@ -416,7 +415,7 @@ impl Setup {
         Ok(self.signer.incarnation(incarnation))
     }
 
-    /// A metadata server has ended. With the power, what was not flushed may be lost; what was written may stay.
+    /// Keeps the log of a metadata server that has ended. Entries that were not flushed may be lost or survive.
     pub(super) fn meta_stopped(&mut self, process: Process, actor: Actor, rng: &mut Rng) {
         let Actor::Meta(actor) = actor else {
             return;
@@ -428,7 +427,7 @@ impl Setup {
     }
 }
 
-/// The process of a client, in whichever run.
+/// Returns the process that has the id `client` in any of its runs.
 pub(super) fn process_of(client: ClientId) -> Process {
     match client.0[0] - 1 {
         index @ ..0x80 => Process::Client(index),
@@ -454,7 +453,7 @@ fn member(id: u64) -> Member {
 }
 
 fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
-    // The zeroes pass no queue. They would take all of a saturated disk for seconds.
+    // Zeroing ahead bypasses the queues, and would occupy a saturated disk for seconds.
     let zero_ahead = rng.permille(300) && options.qos != Some(QosLoad::Saturated);
     let limits = if options.tiny_limits {
         StoreLimits::tiny()
@@ -537,7 +536,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         (limits.replication.lag_ops_max, limits.replication.dirty_runs_max) = (1, 2);
         limits.volume.ops_max = CoreLimits::default().volume.ops_max;
     }
-    // Faults last for seconds, so timeouts do too; some seeds keep what production has.
+    // Faults last only seconds, so most seeds shorten the timeouts. The others keep those of production.
     if rng.permille(800) {
         let replication = &mut limits.replication;
         replication.eject_after = rng.span(Duration::from_millis(300), Duration::from_secs(4));
@@ -547,14 +546,14 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         replication.rejoin_max = Duration::from_secs(rng.within(1, 8));
         replication.healthy_after = Duration::from_millis(rng.within(100, 1000));
     }
-    // Comparisons of small volumes are short. Half of the seeds serve guests early all the same.
+    // Comparisons of small volumes are too short for early I/O, so half of the seeds start it without a delay.
     if Rng::stream(options.seed, "early").permille(500) {
         limits.replication.early_after = Duration::ZERO;
     }
-    // Ways between nodes are cut for seconds: some seeds try them again while the cut lasts.
+    // Paths between nodes are cut for seconds. Some seeds retry them while the cut lasts.
     let mut rng = Rng::stream(options.seed, "fetches");
     limits.replication.fetch_pause = Duration::from_millis(*rng.pick(&[200, 2_000, 30_000]));
-    // No run is so long that write numbers come to their end: in some seeds that is taken to be near.
+    // No run is long enough to use up its write numbers, so some seeds renew attachments after a few writes.
     let mut rng = Rng::stream(options.seed, "renewals");
     if rng.permille(300) {
         // An attachment must outlast the writes that it repeats at its start, else it ends before any of them does.
@@ -575,7 +574,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         limits.snapshots.cache_bytes = *rng.pick(&[0, 256 << 10]);
         limits.snapshots.maps_max = rng.within(1, 4) as usize;
     }
-    // Regions have some dozen blocks, so windows have few.
+    // Regions have only some dozen blocks, so the read-ahead windows must be small.
     if options.volumes.iter().any(|volume| volume.scan_permille > 0) {
         let mut rng = Rng::stream(options.seed, "read-ahead");
         limits.volume.ahead = ReadAheadLimits {

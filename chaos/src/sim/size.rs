@@ -13,20 +13,21 @@ use super::process::Process;
 use super::world::{SessionPhase, World};
 use crate::checker::history::Violation;
 
-/// Blocks that the volume holds, each in an index page of its own.
+/// Number of blocks with data. Each is in an index page of its own.
 const HELD: u64 = 600;
-/// From one of them to the next.
+/// Distance between two blocks with data, in blocks.
 const STRIDE_BLOCKS: u64 = 4099;
-/// Blocks that are written before a fault, or while a node is away.
+/// Number of blocks that are written before a fault, or while a node is away.
 const WRITTEN: u64 = 150;
-/// Faults of a seed.
+/// Number of faults in one seed.
 const ROUNDS: u32 = 3;
-/// Operations at once.
+/// Maximum number of writes in flight.
 const DEPTH: usize = 8;
 
-/// Frames that may arrive anywhere from an attach to its first answer.
+/// Maximum number of frames in the whole cluster between an attach and its first response.
 const FIRST_ANSWER_FRAMES_MAX: u64 = 200;
-/// Reads of one device in that time. The comparison runs beside it, and its first list may take 256.
+/// Maximum number of reads of one device in that time. The comparison runs concurrently, and its first list may take
+/// 256.
 const FIRST_ANSWER_READS_MAX: u64 = 300;
 /// Virtual time in which a step must end.
 const STEP_BOUND: Duration = Duration::from_secs(120);
@@ -92,7 +93,7 @@ impl Options {
 }
 
 impl World {
-    /// Takes the place of the load with faults.
+    /// Runs the rounds of writes and single faults, in place of the usual load.
     pub(super) fn load_at_size(&mut self) -> Result<(), Violation> {
         let rng = &mut Rng::stream(self.options.seed, "size");
         let mut session = self.open(0, 0)?;
@@ -110,7 +111,7 @@ impl World {
             session = self.suffer(session, fault, node, first..first + WRITTEN)?;
             self.become_equal(session)?;
             let was_stopped = matches!(fault, Fault::NodeAway | Fault::NodeAwayThenExport { .. });
-            // An ejection, a join and an admission.
+            // A stopped node causes three changes: its ejection, its join and its admission.
             let changes = self.epoch()? - epoch;
             if changes > if was_stopped { 3 } else { 0 } {
                 return Err(self.broken(NO_EJECTION, format!("{fault:?} has cost {changes} changes of members")));
@@ -132,7 +133,7 @@ impl World {
             self.kill(Process::Node(node), false);
         }
         self.write_blocks(session, blocks.clone())?;
-        // It stays open, on some members or on none.
+        // This write is still in flight at the fault, and may have reached some members or none.
         self.submit(session, Plan::write(blocks.start * STRIDE_BLOCKS, 1))?;
         self.collect_network();
         match fault {
@@ -159,7 +160,7 @@ impl World {
         for process in nodes().chain([CLIENT]).filter(|process| !stays_away(*process)) {
             self.start(process)?;
         }
-        // Devices open, and old read grants run out.
+        // The devices need this time to open, and old read grants to expire.
         self.pass(Duration::from_secs(5))?;
         let session = self.attach_under(fault, node, blocks.end - 1)?;
         self.start(Process::Node(node))?;
@@ -209,7 +210,8 @@ impl World {
         let after = self.net.counts;
         let copies = after.copies + after.fetched - before.copies - before.fetched;
         let listed = after.listed - before.listed;
-        // Its watermark is that of its last checkpoint. So the writes of the fault before may be listed too, twice.
+        // The node's watermark is that of its last checkpoint, so the writes of the previous round may be listed too,
+        // twice.
         if copies > WRITTEN * 11 / 10 || listed > WRITTEN * 4 {
             let words = format!("{WRITTEN} blocks of {HELD} were missed; {copies} were copied, and {listed} listed");
             return Err(self.broken(CATCHING_UP, words));
@@ -237,7 +239,7 @@ impl World {
                 && world.all_is_well()
                 && groups.is_some_and(|groups| groups.values().all(is_in_sync))
         })?;
-        // Only a write tells the watermark.
+        // Members learn the watermark only with a write.
         self.write_blocks(session, 0..1)?;
         self.pass(Duration::from_secs(15))
     }

@@ -27,7 +27,7 @@ use super::wire::kinds;
 use super::world::{Event, SessionPhase, World};
 use crate::checker::history::Violation;
 
-/// How often it is looked whether what a play waits for has come.
+/// Interval at which a play checks the condition that it waits for.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Bit set of a group's members, indexed by their position in the scenario's member list.
@@ -48,9 +48,9 @@ type Holder = usize;
 enum Way {
     /// Requests do not arrive.
     There,
-    /// Answers do not arrive.
+    /// Responses do not arrive.
     Back,
-    /// Neither.
+    /// Neither requests nor responses arrive.
     Both,
 }
 
@@ -67,39 +67,39 @@ enum Load {
 /// One step of a split-holder scenario.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// The guest of a holder does this from now on.
+    /// The guest of a holder switches to this workload.
     Aim(Holder, Load),
     /// A holder is cut off from members.
     Cut(Holder, Members, Way),
-    /// Every way that the play has cut for this holder is open again.
+    /// All paths that the play has cut for this holder are restored.
     Open(Holder),
-    /// The next holder comes; it does not reach these members.
+    /// The next holder attaches, and can't reach these members.
     Take(Members),
     Freeze(Holder),
     Thaw(Holder),
     Kill(Holder),
-    /// A holder gives the volume back in order.
+    /// A holder releases the volume cleanly.
     Release(Holder),
     /// A member's device is slow until the play ends.
     Slow(Members),
-    /// What a member's device is doing now does not end before the play does, or [`Step::LetGo`].
+    /// The disk operations in flight on these members do not complete before [`Step::LetGo`], or the end of the play.
     Hold(Members),
     LetGo,
     /// A member's host loses its power for a moment.
     Power(Members),
-    /// The next request of one of these types arrives after so long. Its sender loses the connection at once.
+    /// The next request of one of these types arrives after this delay. Its sender loses the connection at once.
     Strand(&'static [u8], Duration),
     Wait(Until, Duration),
-    /// The same, but the seed fails if it does not come in that time. Only for seeds without other faults.
+    /// Like `Wait`, but the seed fails if the condition does not hold in time. Only for seeds without other faults.
     Expect(Until, Duration),
 }
 
 /// A condition that a scenario step waits for, up to the step's timeout.
 #[derive(Clone, Copy, Debug)]
 enum Until {
-    /// Nothing but time.
+    /// The timeout alone ends the wait.
     Time,
-    /// So many operations of this holder's guest are done, from now on.
+    /// This holder's guest has completed this many operations since the wait began.
     Done(Holder, u64),
     /// The group's configuration changes.
     Epoch,
@@ -125,7 +125,7 @@ struct Waiting {
 pub(super) struct Play {
     volume: usize,
     group: GroupId,
-    /// First block and count.
+    /// The targeted blocks, as first block and count.
     focus: (u64, u64),
     /// The nodes of the members.
     members: Vec<u8>,
@@ -140,7 +140,7 @@ pub(super) struct Play {
 }
 
 impl Play {
-    /// The volume that nobody else takes meanwhile.
+    /// Returns the play's volume, which no other client attaches meanwhile.
     pub(super) fn volume(&self) -> usize {
         self.volume
     }
@@ -197,7 +197,7 @@ impl World {
         self.schedule.at(now, Event::Nemesis(Strike::Play));
     }
 
-    /// Goes on with the play that is under way.
+    /// Runs the steps of the current play until one has to wait.
     pub(super) fn go_on_playing(&mut self) -> Result<(), Violation> {
         let Some(mut play) = self.faulting.play.take() else {
             return Ok(());
@@ -230,7 +230,7 @@ impl World {
         Ok(())
     }
 
-    /// One step. False if it can't be done, and the play ends.
+    /// Carries out one step. Returns false if that is impossible, which ends the play.
     fn act_out(&mut self, play: &mut Play, step: Step) -> Result<bool, Violation> {
         match step {
             Step::Aim(holder, load) => self.aim(play, holder, load),
@@ -383,7 +383,7 @@ impl World {
         let client = *self.faulting.rng.pick(&free);
         let session = self.sessions.len();
         let holder = play.holders.len();
-        // Before it connects to anybody.
+        // The paths are cut before the new holder connects to any node.
         let now = self.now();
         for node in nodes(play, cut) {
             for (from, to) in [
@@ -399,7 +399,7 @@ impl World {
         Ok(true)
     }
 
-    /// The play is over: what it has done ends.
+    /// Ends the play, and all faults that it has injected.
     fn end_play(&mut self, mut play: Play) -> Result<(), Violation> {
         self.note_play(format_args!("ends"));
         self.open_ways(&mut play, |_| true);
@@ -432,7 +432,7 @@ const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// The steps of a play, by the seed.
+/// Draws the steps of a random play.
 fn steps(rng: &mut Rng) -> Vec<Step> {
     match rng.below(6) {
         0 => stale_reader(rng),
@@ -455,7 +455,8 @@ fn steps_of(scenario: Scenario, rng: &mut Rng) -> Vec<Step> {
     }
 }
 
-/// A write reaches one member alone, and waits in its device while the next holder compares the members.
+/// Returns a play in which a write reaches only one member, and waits in its device while the next holder compares the
+/// members.
 fn held_write(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Writes),
@@ -477,8 +478,8 @@ fn held_write(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// What is acknowledged lies on two members. The next holder serves early with one of them and the third. Then only the
-/// third answers in time (rule 70).
+/// Returns a play in which acknowledged writes are on two members. The next holder serves early with one of them and
+/// the third. Then only the third responds in time (rule 70).
 fn late_witness(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Writes),
@@ -495,8 +496,8 @@ fn late_witness(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// A member is ejected with a write that nobody else has. Later it stands in for a missing member, and is lost while
-/// that write is being replaced. The missing member comes back, and is needed (rule 47).
+/// Returns a play in which a member is ejected with a write that no other has. Later it stands in for a missing member,
+/// and is lost while that write is being replaced. The missing member returns, and is needed (rule 47).
 fn lost_stand_in(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Writes),
@@ -539,8 +540,8 @@ fn steps_with_strays(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// Writes reach one member alone. The next holder copies them to a second member, and loses the first. The copy arrives
-/// when the holder has gone on with the second and the third (rule 68).
+/// Returns a play in which writes reach only one member. The next holder copies them to a second member, and loses the
+/// first. The copy arrives after the holder has continued with the second and the third (rule 68).
 fn late_repair(rng: &mut Rng) -> Vec<Step> {
     let late = rng.within(500, 4000);
     vec![
@@ -560,8 +561,8 @@ fn late_repair(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// The older holder goes on reading from the one member that the newer one has not reached, and hears nothing from the
-/// others.
+/// Returns a play in which the older holder keeps reading from the only member that the newer one has not reached, and
+/// hears nothing from the others.
 fn stale_reader(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Reads),
@@ -576,8 +577,8 @@ fn stale_reader(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// Writes reach one member alone. The next holder hears the others; then that member comes back, or somebody comes who
-/// hears it.
+/// Returns a play in which writes reach only one member, and the next holder reaches only the others. Then that member
+/// returns, or a further holder reaches it.
 fn lone_write(rng: &mut Rng) -> Vec<Step> {
     let mut steps = vec![
         Step::Aim(0, Load::Writes),
@@ -590,7 +591,7 @@ fn lone_write(rng: &mut Rng) -> Vec<Step> {
     steps.push(Step::Aim(1, *rng.pick(&[Load::Reads, Load::Reads, Load::Both])));
     steps.push(Step::Wait(Until::Done(1, rng.within(1, 4)), ms(2500)));
     if rng.permille(500) {
-        // It joins, is filled, and is admitted.
+        // The member joins, is resynced, and is admitted.
         steps.push(Step::Open(1));
         steps.push(Step::Wait(Until::Epoch, ms(6000)));
         steps.push(Step::Wait(Until::Epoch, ms(3000)));
@@ -604,8 +605,8 @@ fn lone_write(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// What is acknowledged lies on two members. The next holder hears one of them and the third, and ends about when it
-/// has the other ejected; who comes then hears the third.
+/// Returns a play in which acknowledged writes are on two members. The next holder reaches one of them and the third,
+/// and ends about when it has the other ejected. The holder after that reaches the third.
 fn missed_repair(rng: &mut Rng) -> Vec<Step> {
     let mut steps = vec![
         Step::Aim(0, Load::Writes),
@@ -632,7 +633,8 @@ fn missed_repair(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// The older holder's requests are under way, in its host or in devices, and come to their end after the take-over.
+/// Returns a play in which the older holder's requests are in flight, in its host or in devices, and complete after the
+/// take-over.
 fn frozen_writer(rng: &mut Rng) -> Vec<Step> {
     let held = Members(rng.within(0, 7) as u8);
     let mut steps = vec![
@@ -662,7 +664,7 @@ fn frozen_writer(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// One holder after the other, each of which reaches only some members and ends in the middle of something.
+/// Returns a play with a series of holders, each of which reaches only some members and ends in the middle of its work.
 fn chain(rng: &mut Rng) -> Vec<Step> {
     let mut steps = vec![Step::Aim(0, *rng.pick(&[Load::Writes, Load::Both]))];
     let turns = rng.within(2, 5) as usize;
@@ -697,7 +699,7 @@ fn chain(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// How a holder ends, or does not.
+/// Draws the step that ends `holder`, or `None` if it keeps running.
 fn end_of(rng: &mut Rng, holder: Holder) -> Option<Step> {
     match rng.below(6) {
         0..=2 => Some(Step::Kill(holder)),

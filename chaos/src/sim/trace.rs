@@ -9,13 +9,13 @@ use cairn_testkit::rng::mix;
 /// The amount of the trace to keep as text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keep {
-    /// The hash chain alone.
+    /// Keep only the hash, and no text.
     Hash,
-    /// The last so many lines.
+    /// Keep this many of the last lines.
     Last(usize),
-    /// Every line.
+    /// Keep all lines.
     All,
-    /// Every line, printed as it happens.
+    /// Print each line as its event happens.
     Print,
 }
 
@@ -29,7 +29,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty trace.
+    /// Creates an empty trace.
     pub fn new(keep: Keep) -> Trace {
         Trace {
             keep,
@@ -39,7 +39,7 @@ impl Trace {
         }
     }
 
-    /// Appends an event: its numbers go into the chain, its words only where text is kept.
+    /// Appends an event. `numbers` go into the hash, and `words` into the text, if that is kept.
     pub fn event(&mut self, now: Time, numbers: &[u64], words: fmt::Arguments<'_>) {
         self.events += 1;
         self.hash = mix(self.hash ^ now.as_nanos());
@@ -51,7 +51,7 @@ impl Trace {
         }
     }
 
-    /// Appends words alone, where text is kept.
+    /// Appends a line to the text, if that is kept. The hash does not change.
     pub fn note(&mut self, now: Time, words: fmt::Arguments<'_>) {
         if self.keep != Keep::Hash {
             self.line(now, words);
@@ -71,23 +71,23 @@ impl Trace {
         }
     }
 
-    /// The end of the hash chain.
+    /// Returns the hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many events.
+    /// Returns the number of events so far.
     pub fn events(&self) -> u64 {
         self.events
     }
 
-    /// The text that was kept.
+    /// Iterates over the lines that were kept.
     pub fn lines(&self) -> impl Iterator<Item = &str> {
         self.lines.iter().map(String::as_str)
     }
 }
 
-/// The first place where two texts differ: the line number, and both lines.
+/// Returns the number of the first line in which two traces differ, and both versions of that line.
 pub fn first_difference(a: &Trace, b: &Trace) -> Option<(usize, String, String)> {
     let absent = "(the trace ends here)";
     let longest = a.lines.len().max(b.lines.len());

@@ -34,7 +34,7 @@ pub fn decode(frame: &EncodedFrame) -> Result<Envelope, FrameError> {
     Envelope::decode(&header, &frame.head, data)
 }
 
-/// The frame with one bit flipped, chosen by `draw`.
+/// Returns a copy of `frame` with one bit flipped, which `draw` selects.
 pub fn flip_bit(frame: &EncodedFrame, draw: u64) -> EncodedFrame {
     let mut frame = frame.clone();
     let bit = draw % (frame.len() as u64 * 8);

@@ -28,13 +28,13 @@ use super::setup::Setup;
 use super::trace::Trace;
 use crate::checker::history::{History, Violation};
 
-/// Timers of one process that may be due at one instant of virtual time before it counts as stuck in a loop.
+/// Maximum number of timers of one process at one instant of virtual time. With more, it counts as stuck in a loop.
 const TIMERS_AT_ONCE_MAX: u32 = 10_000;
 
-/// Blocks around the former end of a volume that are used once it has grown.
+/// Number of blocks around the former end of a volume that guests use once it has grown.
 pub(super) const GROWN_BLOCKS: u64 = 6;
 
-/// After this time a process that has ended by itself is started again.
+/// Time after which a process that has exited by itself is restarted.
 const EXIT_PAUSE: Duration = Duration::from_millis(500);
 
 /// The number of each order whose result nobody waits for.
@@ -45,24 +45,24 @@ pub(super) const UNTRACKED_ORDER: usize = usize::MAX;
 #[allow(clippy::large_enum_variant, reason = "most events are of the large kind")]
 pub(super) enum Event {
     Net(NetEvent<Msg>),
-    /// A disk operation has taken its time; of which run of the node's process.
+    /// The latency of a disk operation has passed. `run` identifies the run of the node that has submitted it.
     Disk {
         node: u8,
         run: u32,
         token: DiskToken,
     },
-    /// A process may have something to do.
+    /// The timer of a process may have expired.
     Timer {
         process: Process,
         run: u32,
     },
-    /// A guest may have something to do.
+    /// A guest may submit its next operation.
     Guest {
         client: u8,
         volume: VolumeHandle,
         session: u32,
     },
-    /// Whoever runs a client closes a volume.
+    /// The platform of a client closes a volume.
     Close {
         client: u8,
         volume: VolumeHandle,
@@ -82,7 +82,7 @@ pub(super) struct Slot {
     pub(super) actor: Option<Actor>,
     pub(super) clock: Clock,
     pub(super) following: Following,
-    /// How many faults freeze it.
+    /// Number of faults that currently freeze the process.
     pub(super) frozen: u32,
     inbox: VecDeque<Input>,
     timer_at: Option<Time>,
@@ -103,9 +103,9 @@ pub(super) enum SessionPhase {
     Opening,
     Open,
     Closing,
-    /// A newer attachment took over; being closed.
+    /// A newer attachment has taken over, and the volume is being closed.
     Fenced,
-    /// Closed or dead.
+    /// The volume is closed, or the client has died.
     Over,
 }
 
@@ -117,13 +117,13 @@ pub(super) struct Session {
     pub(super) opened_at: Time,
     pub(super) guest: Guest,
     pub(super) generation: Option<Generation>,
-    /// Operations that were done.
+    /// Number of operations that have succeeded.
     pub(super) done: u64,
     /// The size of the volume as its client knows it.
     pub(super) told_bytes: u64,
-    /// The session from which this one takes the volume over in order: the guest begins when that one is over.
+    /// The source of the migration that has created this session. The guest begins once that session is over.
     pub(super) after: Option<usize>,
-    /// The generation whose seals were looked for on the devices.
+    /// The last generation whose seals were checked on the devices.
     pub(super) seal_probed: Option<Generation>,
 }
 
@@ -168,7 +168,7 @@ pub struct World {
     pub(super) disks: Vec<Disk>,
     pub(super) volumes: Vec<VolumeState>,
     pub(super) sessions: Vec<Session>,
-    /// Which session a handle of a client belongs to.
+    /// The index of the session, by client and handle.
     pub(super) handles: BTreeMap<(u8, VolumeHandle), usize>,
     pub(super) history: History,
     /// The times at which guests' clients were granted volumes, or volumes have grown.
@@ -199,7 +199,7 @@ pub struct World {
     pub(super) ops_done: u64,
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) excused: super::excuses::Excused,
-    /// Processes that end by themselves.
+    /// The processes that have exited during the current event.
     exits: Vec<Process>,
     set_up: bool,
     pub(super) trace: Trace,
@@ -207,7 +207,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world in which nothing runs yet.
+    /// Creates a world in which no process runs yet.
     pub fn new(options: Options, trace: Trace) -> World {
         let seed = options.seed;
         let setup = Setup::new(&options);
@@ -259,17 +259,17 @@ impl World {
         }
     }
 
-    /// Virtual time.
+    /// Returns the current virtual time.
     pub fn now(&self) -> Time {
         self.schedule.now()
     }
 
-    /// Gives the trace back.
+    /// Ends the simulation, and returns its trace.
     pub fn into_trace(self) -> Trace {
         self.trace
     }
 
-    /// Every process, in order.
+    /// Returns all processes that are started with the cluster, in a fixed order.
     pub(super) fn processes(&self) -> Vec<Process> {
         let metas = (0..self.options.metas).map(Process::Meta);
         let nodes = (0..self.options.nodes).map(Process::Node);
@@ -286,7 +286,7 @@ impl World {
             .collect()
     }
 
-    /// Lets the next thing happen. `Ok(false)` when nothing is to come.
+    /// Handles the next event. Returns `Ok(false)` if none is scheduled.
     pub(super) fn step(&mut self) -> Result<bool, Violation> {
         let Some(event) = self.schedule.next_event() else {
             return Ok(false);
@@ -378,7 +378,7 @@ impl World {
         }
     }
 
-    /// Something happens to a process: now, or when it thaws; never, if it is dead.
+    /// Delivers `input` to `process`. A frozen process gets it when it thaws, and a dead one never does.
     pub(super) fn deliver(&mut self, process: Process, input: Input) -> Result<(), Violation> {
         let Some(slot) = self.slots.get_mut(&process).filter(|slot| slot.actor.is_some()) else {
             return Ok(());
@@ -460,7 +460,7 @@ impl World {
         let Some(slot) = self.slots.get_mut(&process).filter(|slot| slot.run == run) else {
             return Ok(());
         };
-        // A later entry of the schedule than the one planned last was overtaken.
+        // This event is outdated: the process has set a later timer since.
         if slot.timer_at.is_some_and(|at| at > now) {
             return Ok(());
         }
@@ -489,7 +489,7 @@ impl World {
         self.run_actor(process, |actor, ctx| actor.handle_timeout(ctx))
     }
 
-    /// A process goes on after a freeze: everything that waited for it happens at once.
+    /// Resumes a process after a freeze, and delivers all inputs that have waited for it.
     pub(super) fn thaw(&mut self, process: Process) -> Result<(), Violation> {
         while let Some(slot) = self.slots.get_mut(&process)
             && slot.frozen == 0
@@ -607,7 +607,7 @@ impl World {
         Ok(())
     }
 
-    /// A volume has grown: guests use what is new, and what lies around its former end.
+    /// Records the growth of a volume, and lets guests use its new blocks and those around its former end.
     fn grown(&mut self, id: VolumeId, bytes: u64) {
         let Some(volume) = self.volumes.iter().position(|volume| volume.created.id == id) else {
             return;
@@ -659,7 +659,7 @@ impl World {
             DiskOp::Discard { at, blocks, .. } => (DISCARD_EVENT, (at.0, u64::from(*blocks))),
         };
         let digest = match &op {
-            // Enough to notice what differs, at little cost.
+            // The first sector is enough to notice a difference between runs, and is cheap to hash.
             DiskOp::Write { buffers, .. } => crc32fast::hash(&buffers[0][..512]),
             _ => 0,
         };
@@ -734,7 +734,7 @@ impl World {
 
     // Processes.
 
-    /// Starts a process; a new run of it if it ran before.
+    /// Starts a new run of `process`, unless it is running, lost or away.
     pub(super) fn start(&mut self, process: Process) -> Result<(), Violation> {
         let now = self.schedule.now();
         let run = self.slots.get(&process).map_or(0, |slot| slot.run + 1);
@@ -779,7 +779,7 @@ impl World {
         }
     }
 
-    /// Ends a process at once; with the power, what its host had in volatile caches goes too.
+    /// Kills `process`. With `power_too`, its host also loses the content of its volatile caches.
     pub(super) fn kill(&mut self, process: Process, power_too: bool) {
         let now = self.schedule.now();
         let Some(slot) = self.slots.get_mut(&process) else {
@@ -823,7 +823,7 @@ impl World {
         self.handles.retain(|(of, _), _| *of != client);
     }
 
-    /// The clock of a process jumps forward: what it waited for may be due.
+    /// Advances the clock of `process` by `span`, and reschedules its timer.
     pub(super) fn jump(&mut self, process: Process, span: Duration) -> Result<(), Violation> {
         let Some(slot) = self.slots.get_mut(&process) else {
             return Ok(());

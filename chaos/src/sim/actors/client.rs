@@ -46,9 +46,9 @@ use crate::sim::wire;
 pub enum ClientRequest {
     /// Serve a volume.
     Open(VolumeHandle, VolumeId),
-    /// The volume that is opened under this handle is for this guest.
+    /// Name the guest for which the volume with this handle is opened.
     Name(VolumeHandle, Named),
-    /// That guest is a block device.
+    /// Make the guest of this handle a block device, with this policy and family.
     Plug(VolumeHandle, PlugPolicy, Option<Family>),
     /// The guest of this handle hands its disk over when it is closed (D6).
     Migrate(VolumeHandle),
@@ -56,11 +56,11 @@ pub enum ClientRequest {
     OpenSnapshot(VolumeHandle, Box<VolumeDescription>),
     /// Repair a volume.
     Repair(VolumeHandle, VolumeId),
-    /// Stop serving it.
+    /// Close the volume or snapshot with this handle.
     Close(VolumeHandle),
-    /// The volume has grown to so many bytes.
+    /// The volume with this handle has grown to this size in bytes.
     Grown(VolumeHandle, u64),
-    /// Do an operation.
+    /// Submit an operation of a guest.
     Submit(VolumeHandle, OpId, VolumeOp),
     /// Serve a volume to remote hosts, as the export with this index.
     ServeHosts(usize, VolumeId),
@@ -71,19 +71,19 @@ pub enum ClientRequest {
 /// Parameters for starting a simulated client process.
 #[derive(Clone, Debug)]
 pub struct ClientSetup {
-    /// For the core.
+    /// Configuration of the client core.
     pub config: CoreConfig,
-    /// Whether it ignores the limits of its volumes.
+    /// Whether the client ignores the rate limits of its volumes.
     pub ignores_limits: bool,
-    /// Metadata servers.
+    /// Number of metadata servers.
     pub metas: u8,
-    /// How often the process has been started.
+    /// Number of earlier starts of the process.
     pub run: u32,
-    /// With it, the simulation of meta's service makes the capabilities.
+    /// Signs the capabilities and records that the metadata service would send.
     pub signer: Rc<Signer>,
 }
 
-/// How often an attachment is asked for anew when somebody else was faster, as production's client does.
+/// Number of attempts to attach when another client wins the race, as in production's client.
 const ATTACH_TRIES: u32 = 4;
 
 /// An attach request in progress. The client first reads the last granted generation, then requests the next one, which
@@ -104,11 +104,11 @@ pub struct ClientActor {
     links: BTreeMap<ConnId, Link>,
     conns: BTreeMap<Link, ConnId>,
     asked: BTreeMap<u64, MetaRequest>,
-    /// Attachments that were asked for.
+    /// The attach requests in progress, by call.
     attaching: BTreeMap<u64, Attaching>,
-    /// The last question of each open volume that may fence a guest. Earlier ones are withdrawn, as in production.
+    /// For each open volume, the last request that may fence a guest. Earlier ones are withdrawn, as in production.
     wanted: BTreeMap<VolumeHandle, MetaRequestId>,
-    /// What has begun or ended a hold during this event.
+    /// The starts and ends of holds (rule V9) during the current event. They are output after its replies.
     hold_news: Vec<Output>,
     opening: BTreeMap<u64, (VolumeHandle, VolumeId, bool)>,
     /// The calls with reports that are in flight, and whether each is a digest.
@@ -116,14 +116,14 @@ pub struct ClientActor {
     guests: guests::Guests,
     frontend: Option<portal::Frontend>,
     space: space::SpaceChecker,
-    /// Who has sent the last task.
+    /// The metadata server that has sent the last task, and gets the responses.
     leader: Process,
-    /// Of a repair worker: the node that it runs on, when meta has said what that is called.
+    /// For a repair worker: the id of its node, once the metadata servers have reported it.
     node: Option<NodeId>,
 }
 
 impl ClientActor {
-    /// A process that has just started.
+    /// Creates a client that has just started.
     pub fn new(setup: &ClientSetup) -> ClientActor {
         ClientActor {
             core: ClientCore::new(setup.config),
@@ -147,7 +147,7 @@ impl ClientActor {
         }
     }
 
-    /// What the core says of a volume.
+    /// Returns the core's status of `volume`, if it is open.
     pub fn status(&self, volume: VolumeHandle) -> Option<cairn_client::core::api::VolumeStatus> {
         self.core.status(volume)
     }
@@ -163,12 +163,12 @@ impl ClientActor {
                     self.core.handle(ctx.now, Event::Incarnation(card.clone()));
                 }
                 let answer = match answer {
-                    // Replaced servers know no newer snapshot. Its reader asks again.
+                    // Servers that a recovery has replaced know no newer snapshot, so the reader retries.
                     Answer::Refused(it) if it.code == Code::SnapshotNotFound && matches!(from, Process::OldMeta(_)) => {
                         Answer::Later
                     }
                     _ if !self.opening.contains_key(&Caller::number(id)) => answer,
-                    // Replaced servers know no newer volume. Whoever starts the guest tries again.
+                    // Servers that a recovery has replaced know no newer volume, so the start of the guest is retried.
                     Answer::Volume(None) if matches!(from, Process::OldMeta(_)) => Answer::Later,
                     _ => answer.or_later(),
                 };
@@ -492,7 +492,7 @@ impl ClientActor {
                 };
                 self.attaching.insert(call, attaching);
             }
-            // Somebody else was faster, or an earlier question of this client was granted after all.
+            // Another client has attached first, or an earlier request of this client was granted after all.
             Some(Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration && tries > 1 => {
                 self.look_to_attach(ctx, request, tries - 1);
             }
@@ -516,7 +516,7 @@ impl ClientActor {
         call
     }
 
-    /// It is the client of this node's repair worker.
+    /// Makes this the client of the repair worker on `node`.
     pub(super) fn cares_for(&mut self, node: Option<NodeId>) {
         self.node = node;
     }
@@ -668,7 +668,7 @@ impl ClientActor {
     }
 }
 
-/// What the core is told of an answer that is about a recovery; `None` for all others.
+/// Converts a response that concerns a metadata recovery for the core. Returns `None` for all other responses.
 fn recovery_reply(question: &MetaCall, answer: &Answer) -> Option<Result<MetaReply, MetaError>> {
     Some(match (question, answer) {
         (_, Answer::Refused(refusal)) if refusal.code == Code::Recovering => {

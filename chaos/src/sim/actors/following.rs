@@ -17,28 +17,28 @@ use crate::sim::process::Process;
 /// A process's knowledge of metadata cluster incarnations, which is lost when the process exits.
 #[derive(Default)]
 pub struct Following {
-    /// The highest card that it has heard of.
+    /// The card of the highest incarnation that the process has heard of.
     pub card: Option<Rc<IncarnationCard>>,
     /// The incarnation that came with the last message.
     pub sender: ClusterIncarnation,
-    /// Whether its messages go to the servers that a recovery has replaced.
+    /// Whether the process sends its messages to the servers that a recovery has replaced.
     pub is_misled: bool,
 }
 
 impl Following {
-    /// The number on its card.
+    /// Returns the highest incarnation that the process has heard of.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.card.as_ref().map(|card| card.incarnation()).unwrap_or_default()
     }
 
-    /// Keeps the higher card.
+    /// Adopts `card`, if its incarnation is higher than the known one.
     pub fn hear_of(&mut self, card: &IncarnationCard) {
         if card.incarnation() > self.incarnation() {
             self.card = Some(card.clone().into());
         }
     }
 
-    /// Takes the card off a message.
+    /// Records the incarnation card that accompanies a message, and returns the input without it.
     pub(super) fn receive(&mut self, input: Input) -> Input {
         let Input::Net(Delivery::Message { from, mut message }) = input else {
             return input;
@@ -60,7 +60,7 @@ impl Following {
 }
 
 impl Ctx<'_> {
-    /// Sends a message of the control plane. Only those of Raft may arrive twice.
+    /// Sends a message of the control plane. The network may duplicate only Raft messages.
     pub fn send(&mut self, to: Process, message: Msg) {
         let to = match to {
             Process::Meta(index) if self.following.is_misled => Process::OldMeta(index),

@@ -31,7 +31,7 @@ pub(super) const INTRUDER: &str = "intruder";
 pub(super) struct Hostile {
     rng: Rng,
     loot: BTreeMap<Holder, Loot>,
-    /// The attacks without an answer.
+    /// The attacks to which the device has not responded, by connection.
     pub(super) open: BTreeMap<ConnId, Attack>,
 }
 
@@ -60,7 +60,7 @@ impl Hostile {
         }
     }
 
-    /// Sees an honest message. Some writes get an attack on their blocks.
+    /// Captures an honest message. For some writes, returns an attack on their blocks.
     pub(super) fn sees(&mut self, message: &Message, frozen: impl Fn(GroupId) -> Version) -> Option<Attack> {
         match message {
             Message::Seal(seal) => {
@@ -104,7 +104,7 @@ impl Hostile {
         })
     }
 
-    /// Judges what a device sends on the connection of an attack; `None` for its hello.
+    /// Checks the device's response on the connection of an attack. Returns `None` for the device's hello.
     pub(super) fn answered(&mut self, conn: ConnId, answer: &Message) -> Option<Output> {
         if matches!(answer, Message::Hello(_)) {
             return None;
@@ -116,7 +116,7 @@ impl Hostile {
         ))
     }
 
-    /// The node asks for a volume that it has heard of.
+    /// Returns the hostile node's request to attach, as a repair worker, a volume that it has heard of.
     pub(super) fn repair(&mut self) -> Option<Command> {
         let known: Vec<VolumeId> = self.loot.keys().map(|holder| holder.volume).collect();
         let volume = VolumeRef::Id((!known.is_empty()).then(|| *self.rng.pick(&known))?);
@@ -135,7 +135,7 @@ impl Hostile {
     }
 }
 
-/// Rule T1.
+/// Forges a group's configuration, or a write outside the group. The device must refuse it (rule T1).
 fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message> {
     match rng.below(3) {
         0 => join.config.epoch.0 += 1_000_000,
@@ -154,7 +154,7 @@ fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message
     Some(Message::Join(join))
 }
 
-/// Rule T2, and the marks of rule T3.
+/// Forges a view table (rule T2), or lowers its marks (rule T3). Also returns whether the device must refuse it.
 fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Version) -> Option<(Message, bool)> {
     let committed = views.table.abort_attempt();
     let end = Version::end_of(views.holder.generation);
@@ -175,7 +175,7 @@ fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Ver
     Some((Message::Views(views), true))
 }
 
-/// Rule T3.
+/// Forges a change of a snapshot's blocks (rule T3). Also returns whether the device must refuse it.
 fn against_snapshot(rng: &mut Rng, views: &Views, write: &Write, frozen: Version) -> Option<(Message, bool)> {
     let layer = rng.pick(views.table.views()).layer;
     let version = views.table.committed_cut(layer)?;

@@ -21,7 +21,7 @@ use super::{Ctx, Output};
 use crate::sim::msg::Request;
 use crate::sim::process::Process;
 
-/// So many calls to one run of a server are false. Then the cluster must come to rest.
+/// Maximum number of falsified calls to one run of a server. The limit lets the cluster converge afterwards.
 const LIES_MAX: u32 = 60;
 
 /// State of the lying node and holder, and the ground truth needed to check the leader's decisions.
@@ -30,7 +30,7 @@ pub struct Lies {
     node: Process,
     left: u32,
     said: BTreeMap<(GroupId, DeviceId), Said>,
-    /// For each joiner: no member has named a lower cut since it first joined.
+    /// For each joining member: the lowest cut that an in-sync member has reported since the join.
     owed: BTreeMap<(GroupId, DeviceId), Version>,
 }
 
@@ -42,7 +42,7 @@ struct Said {
 }
 
 impl Lies {
-    /// For one run of a metadata server.
+    /// Creates the liars for one run of the metadata server `index`.
     pub fn new(seed: u64, index: u8, run: u32) -> Lies {
         Lies {
             rng: Rng::stream(seed, &format!("lies-{index}-{run}")),
@@ -130,7 +130,7 @@ impl Lies {
                 .iter()
                 .filter_map(|member| Some(self.said.get(&(*id, *member))?.last));
             let Some(lowest) = cuts.min() else { continue };
-            // A liar can name a version of the future. That says nothing of snapshots that come later.
+            // A liar can report a future version, which proves nothing about snapshots that are taken later.
             let lowest = state.volumes()[&id.volume].history.table.cut_up_to(lowest);
             for joiner in &group.joining {
                 let owed = self.owed.entry((*id, *joiner)).or_insert(lowest);
@@ -139,7 +139,8 @@ impl Lies {
         }
     }
 
-    /// Rule T3: no joiner passes that lacks a snapshot which all members have.
+    /// Asks the leader to admit all joining members. It must refuse one that lacks a snapshot which all members have
+    /// (rule T3).
     fn admit_all(&mut self, ctx: &mut Ctx<'_>, leader: &mut Leader, cx: &Context<'_>, access: &Access) {
         let state = cx.state;
         self.lower_owed(state);
@@ -180,7 +181,7 @@ impl Lies {
         }
     }
 
-    /// Rule T2: the liar is only one voice of a write quorum.
+    /// Checks that a write quorum has confirmed each cut of `command`, so that the liar can't do so alone (rule T2).
     pub(super) fn check(&self, state: &State, command: &ConfirmSnapshots) -> Output {
         let wrong = command.cuts.iter().find_map(|&(volume, cut)| {
             let quorum = usize::from(state.volumes()[&volume].write_quorum);

@@ -41,7 +41,7 @@ use crate::sim::setup::process_of;
 /// A user's request to the metadata leader, which the simulator delivers without the network. It may be retried.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// Snapshots, or a rollback.
+    /// A request for snapshots or for a rollback, which takes several steps.
     Job(JobRequest),
     /// Any change that is a single command.
     Command(Command),
@@ -357,7 +357,7 @@ impl MetaActor {
                     self.propose(Waiter::Leader(id), entry);
                 }
                 Action::SendTask { client, task, .. } => ctx.send(process_of(client), Msg::Task(client, task)),
-                // Simulated users poll.
+                // Simulated users poll, so none needs to be woken.
                 Action::WakeCallers(_) => {}
             }
         }

@@ -32,25 +32,25 @@ use super::trace::Trace;
 
 /// The environment that a simulated process uses while it handles an event: clocks, network, output queue and trace.
 pub struct Ctx<'a> {
-    /// World time.
+    /// The simulator's virtual time.
     pub world: Time,
     /// Time by the process's own clock.
     pub now: Time,
     /// The process's wall clock, as Unix time in milliseconds.
     pub unix_ms: u64,
-    /// Who it is.
+    /// The identity of the process.
     pub me: Process,
-    /// Which metadata servers it follows.
+    /// The incarnation of the metadata servers that the process follows.
     pub following: &'a mut following::Following,
-    /// Which program runs where.
+    /// The feature level of each process's program.
     pub levels: &'a super::upgrade::Levels,
     /// The policy that nodes get with their heartbeats, in a seed with compression.
     pub compression_policy: &'a Arc<CompressionPolicy>,
-    /// The network.
+    /// The simulated network, through which the process sends.
     pub net: &'a mut Network<Msg>,
-    /// What else it wants.
+    /// The outputs of the process, which the simulator handles after the event.
     pub out: &'a mut Vec<Output>,
-    /// What is noted.
+    /// The trace of the simulation.
     pub trace: &'a mut Trace,
 }
 
@@ -62,7 +62,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// Notes something, where the trace is text.
+    /// Adds a line to the trace, if its text is kept.
     pub fn note(&mut self, words: std::fmt::Arguments<'_>) {
         let me = self.me;
         self.trace.note(self.world, format_args!("{me} {words}"));
@@ -73,13 +73,13 @@ impl Ctx<'_> {
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "most inputs are of the large kind")]
 pub enum Input {
-    /// The network brings something.
+    /// A network event.
     Net(Delivery<Msg>),
-    /// The device has finished something.
+    /// The completion of a disk operation.
     Disk(DiskCompletion),
-    /// A guest, or who runs it, wants something of a client.
+    /// A request to a client, from a guest or its platform.
     Guest(client::ClientRequest),
-    /// The operator is told to do something.
+    /// A request to the operator.
     Operator(operator::OperatorRequest),
     /// A user gives the order with this number to a metadata server.
     Order(usize, meta::Order),
@@ -88,9 +88,9 @@ pub enum Input {
 /// A request or notification from a simulated process to the simulator, other than a network message.
 #[derive(Debug)]
 pub enum Output {
-    /// For its device.
+    /// An operation for the node's disk.
     Disk(DiskOp),
-    /// A volume can be used; nothing is attached yet.
+    /// A volume is open for requests, but not attached yet.
     Opened(VolumeHandle),
     /// The state of a block device has changed.
     Device(VolumeHandle, cairn_client::fencing::api::DeviceState),
@@ -104,22 +104,22 @@ pub enum Output {
     Closed(VolumeHandle),
     /// An operation has ended.
     Reply {
-        /// On which volume.
+        /// The handle of the volume.
         volume: VolumeHandle,
-        /// Which one.
+        /// The id of the operation.
         op: OpId,
-        /// How.
+        /// The result of the operation.
         result: Result<VolumeReply, VolumeError>,
-        /// Under which attachment, if there is one.
+        /// The generation of the volume's attachment, if it is attached.
         generation: Option<Generation>,
     },
-    /// A holder holds back acknowledgements, for the attempt with this number (rule V9).
+    /// A holder begins to delay acknowledgements, for the snapshot attempt with this number (rule V9).
     HoldsBack(VolumeId, Layer),
-    /// It holds back nothing for this attempt, or for an earlier one.
+    /// A holder no longer delays acknowledgements for this snapshot attempt, or for an earlier one.
     LetsGo(VolumeId, Layer),
-    /// The operator has done all it was told. These volumes are new.
+    /// The operator has created all requested volumes.
     SetUp(Vec<operator::Created>),
-    /// A volume has this size from now on.
+    /// A volume has grown to this size in bytes.
     Grown(VolumeId, u64),
     /// The leader has carried out the order with this number, or has refused it.
     OrderEnded(usize, Result<(), cairn_meta::state::Refusal>),
@@ -130,29 +130,29 @@ pub enum Output {
         /// Bytes that a backup could not read.
         lost_bytes: u64,
     },
-    /// A node can't use its device: its process ends.
+    /// A node can't use its device for this reason, and exits.
     Unusable(String),
     /// A device has accepted a capability from another key than its owner's.
     Stolen(String),
-    /// A hostile holder or node has its answer; with what is wrong with that.
+    /// An attack of a hostile holder or node has ended. Has a description if the attack has succeeded.
     Attacked(Option<String>),
-    /// A leader moves a replica for the sake of space; with what is wrong with that.
+    /// The leader moves a replica to balance space. Has a description if that move is wrong.
     Moves(Option<String>),
     /// A device has taken a copy that names an older table than its own.
     Crossed(String),
-    /// A device has served a snapshot that it may lack blocks of.
+    /// A device has served a snapshot although it may lack some of its blocks.
     NotWhole(String),
-    /// A metadata server ends, because the cluster has reached a level that it lacks.
+    /// A metadata server exits, because its program does not support the cluster's feature level.
     TooOld,
-    /// Something has happened that the report counts under this name.
+    /// An event that the report counts under this name.
     Count(&'static str),
-    /// An old program has met this, which is of the new level.
+    /// An old program has received the described item, which is of the new feature level.
     Unreadable(String),
     /// A write has failed for lack of space, and should have waited.
     NoSpace(String),
-    /// The leader would admit the twin; with the promise that this breaks, if any.
+    /// The leader would admit the twin. Has the promise that this would break, if any.
     TwinAdmitted(Option<&'static str>),
-    /// Something that must not be.
+    /// The process has noticed the described inconsistency between components. The seed fails.
     Violation(String),
 }
 
@@ -170,12 +170,12 @@ pub enum Actor {
     Mover(Box<mover::MoverActor>),
     /// A node on a copy of a device.
     Twin(Box<twin::TwinActor>),
-    /// Who sets the cluster up.
+    /// The operator, who creates volumes and drains nodes.
     Operator(Box<operator::OperatorActor>),
 }
 
 impl Actor {
-    /// It has just been started.
+    /// Lets the process do its first work after a start.
     pub fn start(&mut self, ctx: &mut Ctx<'_>) {
         match self {
             Actor::Node(actor) => actor.start(ctx),
@@ -185,7 +185,7 @@ impl Actor {
         }
     }
 
-    /// Something happens to it.
+    /// Passes `input` to the process.
     pub fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
         let input = ctx.following.receive(input);
         match self {
@@ -199,7 +199,7 @@ impl Actor {
         }
     }
 
-    /// The time it waits for has come.
+    /// Lets the process do the work that is due.
     pub fn handle_timeout(&mut self, ctx: &mut Ctx<'_>) {
         match self {
             Actor::Client(actor) => actor.handle_timeout(ctx),
@@ -212,7 +212,7 @@ impl Actor {
         }
     }
 
-    /// When it wants to be woken, by its own clock.
+    /// Returns the time at which the process must be woken next, by its own clock.
     pub fn timeout(&self) -> Option<Time> {
         match self {
             Actor::Client(actor) => actor.timeout(),
@@ -236,7 +236,7 @@ pub(crate) fn instance_id_of(process: Process) -> u64 {
     process.number() + 1
 }
 
-/// The node behind an address.
+/// Returns the node that listens at `address`.
 pub(crate) fn node_at(address: &str) -> Option<Process> {
     let number = address.strip_prefix("node-")?.strip_suffix(":1")?;
     number.parse().ok().map(Process::Node)

@@ -47,37 +47,37 @@ use crate::sim::{keys, wire};
 /// Parameters for starting a simulated storage node.
 #[derive(Clone, Debug)]
 pub struct NodeSetup {
-    /// Which one.
+    /// Index of the node, from 0.
     pub index: u8,
-    /// How often the process has been started.
+    /// Number of earlier starts of the process.
     pub run: u32,
     /// Feature level of its program.
     pub level: Level,
-    /// Metadata servers.
+    /// Number of metadata servers.
     pub metas: u8,
-    /// Its cluster.
+    /// Id of the node's cluster.
     pub cluster: ClusterId,
-    /// The cluster's root.
+    /// The root keys with which the node verifies signatures.
     pub roots: Roots,
-    /// Its device.
+    /// Id of the node's only device.
     pub device: DeviceId,
-    /// The device's length and kind.
+    /// Size of the disk, and whether it has a volatile cache.
     pub geometry: DiskGeometry,
     /// Whether the store grows with its disk.
     pub may_grow: bool,
-    /// The rack that it stands in.
+    /// Name of the node's rack.
     pub rack: String,
-    /// Of a seed about space.
+    /// The fictitious sizes that the node reports, in a seed about space.
     pub sizes: Option<Sizes>,
-    /// For the host.
+    /// Limits of the replica host.
     pub host: HostLimits,
     /// Background work of the host.
     pub background: BackgroundConfig,
-    /// How it compresses, if it does.
+    /// The settings of compression, in a seed with compression.
     pub compression: Option<CompressionOptions>,
-    /// A planted bug of the host.
+    /// The bug that is planted in the replica host, if any.
     pub planted: Planted,
-    /// The seed, if a hostile holder and a hostile node attack it.
+    /// The seed of the attacks, if a hostile holder and a hostile node attack this node.
     pub hostile: Option<u64>,
 }
 
@@ -91,7 +91,7 @@ pub enum StoreChoice {
 
 enum Stage {
     Opening(Box<Store>),
-    /// On the model of a store, before its process has been started.
+    /// The node uses the model of a store, and has not been started yet.
     Ready(Box<ModelStore>),
     Serving(Box<dyn Host>),
     Dead,
@@ -155,15 +155,15 @@ pub struct NodeActor {
     setup: NodeSetup,
     stage: Stage,
     codec: Option<Codec>,
-    /// Its connections to other nodes.
+    /// The node's connections to other nodes.
     peers: BTreeMap<PeerId, Link>,
     links: BTreeMap<Link, PeerId>,
     caller: Caller,
-    /// As meta calls it.
+    /// The id that the metadata servers have given to the node.
     registered: Option<NodeId>,
     /// The commit in its latest registration, and whether that confirms a loss.
     registering: (cairn_proto::ids::CommitSeq, bool),
-    /// When it speaks to meta next.
+    /// Time of the node's next registration or heartbeat.
     beat_at: Option<Time>,
     /// The call with its inventory that is in flight, and that request.
     inventory: Option<(u64, Box<internal::ReportInventoryRequest>)>,
@@ -174,9 +174,9 @@ pub struct NodeActor {
     held: cairn_api::held::HeldSender,
     /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
     reporting: Option<(u64, ClusterIncarnation, Vec<VolumeReport>)>,
-    /// How often a thief has tried a capability here.
+    /// Number of attempts so far to use a stolen capability on this node.
     thefts: u64,
-    /// The cuts of the reads that were repeated with a later one.
+    /// The cuts for which `read_later_cut` has already repeated a read.
     cuts_tried: BTreeSet<Version>,
     tables: super::tables::TableWatch,
     hostile: Option<Hostile>,
@@ -185,7 +185,7 @@ pub struct NodeActor {
 }
 
 impl NodeActor {
-    /// A process that has just started.
+    /// Creates a node that has just started.
     pub fn new(setup: NodeSetup, store: StoreChoice, now: Time) -> NodeActor {
         let expect = OpenExpectation {
             cluster: Some(setup.cluster),
@@ -225,7 +225,7 @@ impl NodeActor {
         }
     }
 
-    /// How its device is; `None` while it is being opened.
+    /// Returns the status of the node's device, or `None` while it is being opened.
     pub fn status(&self) -> Option<HostStatus> {
         match &self.stage {
             Stage::Serving(host) => Some(host.status()),
@@ -233,7 +233,7 @@ impl NodeActor {
         }
     }
 
-    /// The incarnation of its device, and what the device holds; `None` while it can't be listed.
+    /// Returns the device's incarnation and the volumes on it, or `None` while they can't be listed.
     pub fn listing(&self) -> Option<(ClusterIncarnation, Vec<VolumeReport>)> {
         match &self.stage {
             Stage::Serving(host) => host.listing(),
@@ -308,7 +308,7 @@ impl NodeActor {
         earliest([stage, codec, self.caller.timeout(), self.beat_at])
     }
 
-    /// Its host, if it serves on production's store. The model of a store has no formats.
+    /// Returns the replica host, if it runs on production's store. The model of a store has no formats.
     fn real_host(&mut self) -> Option<&mut DeviceHost> {
         let Stage::Serving(host) = &mut self.stage else {
             return None;
@@ -335,7 +335,7 @@ impl NodeActor {
         }
     }
 
-    /// The answer to a heartbeat has told the cluster's level.
+    /// Passes the cluster's feature level to the host, after the response to a heartbeat.
     fn follow_level(&mut self, ctx: &Ctx<'_>) {
         let run = self.setup.run;
         if let Some(host) = self.real_host().filter(|_| ctx.levels.is_mixed) {
@@ -367,7 +367,7 @@ impl NodeActor {
             .map_or(0, |host| self.setup.geometry.blocks - host.store().blocks())
     }
 
-    /// Its process is about to end in order.
+    /// Prepares the node for a clean exit.
     pub(in crate::sim) fn stop(&mut self, ctx: &mut Ctx<'_>) {
         if let Some(host) = self.real_host() {
             host.notify_stopping();
@@ -385,7 +385,7 @@ impl NodeActor {
 
     fn delivered(&mut self, ctx: &mut Ctx<'_>, delivery: Delivery<Msg>) {
         let Stage::Serving(host) = &mut self.stage else {
-            // Its socket is not open yet.
+            // The node does not listen yet.
             if let Delivery::Accepted { link, .. } = delivery {
                 ctx.net.close(ctx.world, link, Side::Callee);
             }
@@ -457,7 +457,7 @@ impl NodeActor {
         }
     }
 
-    /// Its connection is no guest's, so it does not displace the honest one.
+    /// Sends `attack` to the device. Its connection is not a guest's, so it does not displace the honest one.
     fn attack(&mut self, ctx: &mut Ctx<'_>, attack: Attack) {
         let (Stage::Serving(host), Some(hostile)) = (&mut self.stage, &mut self.hostile) else {
             return;
@@ -613,7 +613,7 @@ impl NodeActor {
         }
     }
 
-    /// Goes on as soon as the device is open.
+    /// Begins to serve, if the device has finished opening.
     fn opened(&mut self, ctx: &mut Ctx<'_>) {
         let Stage::Opening(store) = &self.stage else { return };
         match store.state() {
@@ -703,13 +703,14 @@ impl NodeActor {
         ctx.send_calls(calls);
     }
 
-    /// Returns how full it reports its device to be.
+    /// Returns the used share of the device that the node reports, in percent.
     pub(in crate::sim) fn used_percent(&self) -> u64 {
         let space = self.status().map(|status| self.space(&status));
         space.map_or(0, |(capacity, used)| used * 100 / capacity)
     }
 
-    /// The bytes of its device, and how many are taken. Of a full one the store takes all for its reserve.
+    /// Returns the capacity and the used space of the device in bytes. A full device reports all its space as used,
+    /// because its store reserves all of it.
     fn space(&self, status: &HostStatus) -> (u64, u64) {
         if let Some((sizes, usage)) = self.setup.sizes.zip(self.usage()) {
             let used: u64 = usage.iter().map(|(_, bytes)| bytes).sum();
@@ -738,7 +739,7 @@ impl NodeActor {
         )
     }
 
-    /// What tells this run of the process from others.
+    /// Returns the id that distinguishes this run of the process from others.
     fn run(&self) -> [u8; 16] {
         let mut run = [0; 16];
         run[..4].copy_from_slice(&self.setup.run.to_le_bytes());
@@ -965,7 +966,7 @@ impl NodeActor {
                 ..
             }) => {
                 ctx.note(format_args!("is registered as {node}: {devices:?}"));
-                // A device that another node serves still, as far as meta knows: later.
+                // The servers refuse a device while they believe that another node serves it. The node retries later.
                 let is_refused = devices.iter().any(|device| device.refusal.is_some());
                 let verdict = CommitVerdict {
                     commit: self.registering.0,

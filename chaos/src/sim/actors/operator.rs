@@ -25,22 +25,22 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// A command from the simulator to the simulated operator.
 #[derive(Clone, Debug)]
 pub enum OperatorRequest {
-    /// Create these volumes, while these devices count as silent.
+    /// Create these volumes, and treat these devices as unresponsive.
     Create(Vec<VolumeOptions>, Vec<DeviceId>),
-    /// Let a volume have this size, while these devices count as silent.
+    /// Grow a volume to this size in bytes, and treat these devices as unresponsive.
     Grow(VolumeId, u64, Vec<DeviceId>),
-    /// Let a node hold nothing, or let it hold replicas again.
+    /// Start (`true`) or end (`false`) the drain of a node.
     Drain(NodeId, bool),
-    /// Ask for this once, whatever comes of it.
+    /// Send this command once, and ignore its result.
     Try(Box<Command>),
 }
 
 /// A volume that the simulated operator has created.
 #[derive(Clone, Debug)]
 pub struct Created {
-    /// Its id.
+    /// The id of the volume.
     pub id: VolumeId,
-    /// As it is.
+    /// The volume's record in the metadata.
     pub volume: Volume,
 }
 
@@ -51,21 +51,21 @@ pub struct OperatorActor {
     /// The volumes that are still to be created, the last first.
     todo: Vec<VolumeOptions>,
     unresponsive: Vec<DeviceId>,
-    /// Created for the current request, and how many in all.
+    /// The volumes that were created for the current request.
     created: Vec<Created>,
     count: usize,
     retry_at: Option<Time>,
-    /// The silent devices of the last request to grow.
+    /// The unresponsive devices of the last request to grow.
     gone: Vec<DeviceId>,
     growing: BTreeMap<u64, (VolumeId, u64)>,
-    /// What is wanted of nodes, until they have it.
+    /// Whether each node should be draining. An entry stays until the servers have decided on it.
     drains: BTreeMap<NodeId, bool>,
     draining: BTreeMap<u64, (NodeId, bool)>,
     tries: BTreeSet<u64>,
 }
 
 impl OperatorActor {
-    /// One who has nothing to do yet.
+    /// Creates an idle operator.
     pub fn new(metas: u8, spread: Spread) -> OperatorActor {
         OperatorActor {
             caller: Caller::new(metas, 0),
@@ -90,7 +90,7 @@ impl OperatorActor {
                 self.todo = volumes.into_iter().rev().collect();
                 self.create(ctx);
             }
-            // One step after the other: volumes never become smaller.
+            // A volume has one growth in flight at a time, because a late one must not ask for a smaller size.
             Input::Operator(OperatorRequest::Grow(id, ..))
                 if self.growing.values().any(|(growing, _)| *growing == id) => {}
             Input::Operator(OperatorRequest::Grow(id, size_bytes, unresponsive)) => {
@@ -105,7 +105,7 @@ impl OperatorActor {
             }
             Input::Operator(OperatorRequest::Drain(node, drain)) => {
                 self.drains.insert(node, drain);
-                // Not two at once: which of them comes last would be left to chance.
+                // A node has one request in flight at a time, because the network could reorder two.
                 if !self.draining.values().any(|(asked, _)| *asked == node) {
                     self.drain(ctx, node, drain);
                 }
@@ -192,8 +192,8 @@ impl OperatorActor {
         self.draining.insert(call, (node, drain));
     }
 
-    /// A node is to be empty, or not any more. Where its replicas have no other place it is refused, which an operator
-    /// bears.
+    /// Handles the response to the start or end of a drain. A refusal is accepted if the node's replicas have no other
+    /// place.
     fn drained(&mut self, ctx: &mut Ctx<'_>, (node, asked): (NodeId, bool), answer: Option<Answer>) {
         let wanted = self.drains.get(&node).copied();
         match answer {
@@ -222,7 +222,7 @@ impl OperatorActor {
         if let Some((id, size_bytes)) = self.growing.remove(&call) {
             match answer {
                 Some(Answer::Done { .. }) => ctx.out.push(Output::Grown(id, size_bytes)),
-                // New groups have no place now.
+                // The cluster has no place for new groups at the moment.
                 Some(Answer::Refused(refusal)) if matches!(refusal.code, Code::NotEnoughDevices | Code::NoSpace) => {
                     ctx.note(format_args!("volume {id} does not grow: {refusal}"));
                 }
@@ -238,7 +238,7 @@ impl OperatorActor {
                 outcome: Outcome::Volume(id, volume),
                 ..
             }) => self.made(ctx, id, volume),
-            // An attempt whose answer was lost has made it.
+            // An earlier attempt has created the volume, and its response was lost.
             Some(Answer::Refused(refusal)) if refusal.code == Code::NameTaken => {
                 let mut calls = Vec::new();
                 self.caller.call(ctx.now, Request::Volumes, &mut calls);

@@ -19,29 +19,29 @@ use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;
 
-/// How often it asks.
+/// Interval at which the worker asks the leader for tasks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Numbers of its own calls have this bit, those of its client have not.
+/// The bit that distinguishes the numbers of the worker's own calls from those of its client.
 const OWN_CALL: u64 = 1 << 31;
 
 /// A simulated repair worker process, which attaches volumes that no client holds in order to repair them.
 pub struct RepairWorkerActor {
     client: ClientActor,
-    /// Of which node.
+    /// Name of the worker's node.
     name: String,
     caller: Caller,
     plan: Plan,
     paths: PathChecker,
     /// The call that reports the last round of checks, while it is open.
     paths_call: Option<u64>,
-    /// What it works on, and under which grant.
+    /// The volumes under repair, each with its generation once it is attached.
     working: BTreeMap<VolumeHandle, (VolumeId, Option<Generation>)>,
     next_handle: u32,
     ask_at: Option<Time>,
 }
 
 impl RepairWorkerActor {
-    /// A process of this node that has just started.
+    /// Creates the repair worker of `node`, which has just started.
     pub fn new(setup: &ClientSetup, node: u8) -> RepairWorkerActor {
         RepairWorkerActor {
             client: ClientActor::new(setup),
@@ -148,7 +148,7 @@ impl RepairWorkerActor {
         }
     }
 
-    /// Lets the client act, and keeps what it says of its volumes.
+    /// Runs `act` on the worker's client, and handles the client's outputs about its volumes.
     fn of_client(&mut self, ctx: &mut Ctx<'_>, act: impl FnOnce(&mut ClientActor, &mut Ctx<'_>)) {
         let from = ctx.out.len();
         act(&mut self.client, ctx);

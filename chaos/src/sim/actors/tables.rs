@@ -15,16 +15,16 @@ type Stamp = (Generation, TableNumber);
 /// The view tables that a node has received and acknowledged since it last started.
 #[derive(Default)]
 pub(super) struct TableWatch {
-    /// The newest table of each volume that the device has answered.
+    /// The newest table of each volume that the device has acknowledged.
     viewed: BTreeMap<VolumeId, Stamp>,
     /// The head and the last cut of the last table on each connection.
     heads: BTreeMap<(ConnId, VolumeId, Generation), (Layer, Version)>,
-    /// Tables and outdated replicas without an answer.
+    /// The tables, and the copies under an outdated table, to which the device has not responded.
     open: BTreeMap<(ConnId, Correlation), (VolumeId, Stamp)>,
 }
 
 impl TableWatch {
-    /// Returns words if a holder writes to its head with a version that belongs to a snapshot.
+    /// Describes the violation, if a holder writes to its head with a version that belongs to a snapshot.
     pub(super) fn below_cut(&mut self, conn: ConnId, envelope: &Envelope) -> Option<String> {
         match &envelope.message {
             Message::Views(views) => {
@@ -60,7 +60,7 @@ impl TableWatch {
         }
     }
 
-    /// Returns words if the device has taken an outdated copy.
+    /// Records a response of the device. Describes the violation, if it has accepted a copy under an outdated table.
     pub(super) fn answered(&mut self, conn: ConnId, envelope: &Envelope) -> Option<String> {
         let (volume, stamp) = self.open.remove(&(conn, envelope.correlation))?;
         let newest = self.viewed.get(&volume).copied();

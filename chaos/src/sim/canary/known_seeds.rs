@@ -19,7 +19,7 @@ impl KnownSeeds {
         KnownSeeds::parse(text.as_deref().unwrap_or(include_str!("seeds.txt")))
     }
 
-    /// Ignores comments, and bugs that no longer exist.
+    /// Parses the file. Ignores comments, and bugs that no longer exist.
     fn parse(text: &str) -> KnownSeeds {
         let entry = |line: &str| {
             let (name, seed) = line.split_once(' ')?;

@@ -13,9 +13,9 @@ use crate::sim::process::Process;
 use crate::sim::wire::kinds;
 use crate::sim::world::{Event, World};
 
-/// So many operations follow each other without a pause.
+/// Number of operations that guests submit without a pause when a holder gets a new table.
 const HURRIED_OPS: u32 = 10;
-/// How much later one client may hear the leader. Holders hold back for 20 ms at first.
+/// Maximum extra delay of one client. Holders initially delay acknowledgements for up to 20 ms.
 const LAG_MAX: Duration = Duration::from_millis(25);
 
 impl Users {
@@ -31,7 +31,7 @@ impl World {
         self.options.has_faults() && !self.options.single_fault && !self.options.loss && !self.recoveries.is_calm
     }
 
-    /// A message is about to reach a process.
+    /// If `message` brings a holder a new table, may start a burst of I/O and schedule a fault.
     pub(in crate::sim) fn before_message(&mut self, to: Process, message: &Msg) -> Result<(), Violation> {
         let task = match message {
             Msg::WithCard(_, message) => return self.before_message(to, message),
@@ -83,7 +83,7 @@ impl World {
         self.block(vec![(holder, node)]);
     }
 
-    /// One client hears everything late for a while, so that holders close their heads at different times.
+    /// Sometimes delays all traffic of one client for a while, so that holders close their heads at different times.
     pub(super) fn delay_a_client(&mut self) {
         if self.options.has_faults() && !self.options.single_fault && self.users.rng.permille(600) {
             let client = Process::Client(self.users.rng.below(self.options.clients.into()) as u8);
@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    /// A table or a copy stays unread on a connection that ends, and is read when later ones have come.
+    /// Strands the next table or copy on a closed connection, so that it arrives after later ones.
     pub(super) fn strand_one(&mut self) -> Option<Result<(), Violation>> {
         self.may_disturb().then(|| {
             let kinds = if self.users.rng.permille(500) {

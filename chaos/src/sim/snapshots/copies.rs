@@ -24,7 +24,8 @@ const END_BOUND: Duration = Duration::from_secs(240);
 const ALL_ENDS: &str = "work with snapshots ends once everything has healed";
 
 impl World {
-    /// All orders end, and each snapshot is read.
+    /// Waits until all orders have ended, and reads each snapshot. Reads the volumes again if `restores` no longer
+    /// returns `restores_read`.
     pub(in crate::sim) fn finish_orders(&mut self, restores_read: u64) -> Result<(), Violation> {
         if !self.options.snapshots {
             return Ok(());
@@ -45,7 +46,7 @@ impl World {
         }
     }
 
-    /// How many rollbacks and clones there were.
+    /// Returns a number that grows with each rollback and each clone.
     pub(in crate::sim) fn restores(&self) -> u64 {
         self.volumes.len() as u64 + self.users.counts.get("rolled-back").unwrap_or(&0)
     }
@@ -78,7 +79,7 @@ impl World {
             .any(|group| self.history.line_of(id).contains(&group.volume))
     }
 
-    /// Whether the volumes are held, released or abandoned: a snapshot of all of them succeeds.
+    /// In some seeds, checks that a snapshot of all volumes succeeds, whether they are held, released or abandoned.
     pub(in crate::sim) fn take_last_snapshot(&mut self) -> Result<(), Violation> {
         let may_be_refused = self.options.loss || self.faulting.counts.contains_key(FaultKind::Full.name());
         if !self.options.snapshots || may_be_refused || self.users.rng.permille(600) {
@@ -93,7 +94,7 @@ impl World {
         }
     }
 
-    /// Each copy has each snapshot. Then snapshots are deleted, and their space comes back.
+    /// Deletes some snapshots, and then checks the remaining ones and the accounting of space on each device.
     pub(in crate::sim) fn end_snapshots(&mut self) -> Result<(), Violation> {
         if !self.options.snapshots {
             return Ok(());
@@ -160,7 +161,8 @@ impl World {
             .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))
     }
 
-    /// Rule V9, for writes of one block by the snapshot's holder. The gate may delay answers to named guests.
+    /// Checks that a snapshot contains no unfinished single-block write of its holder (rule V9). Named guests are
+    /// exempt, because the gate may delay their responses.
     fn check_writes_ended(&self, taken: &Taken) -> Result<(), Violation> {
         let own = (taken.volume, Some(taken.cut.generation()));
         let mut open = self.history.open_writes_of(taken.image).filter(|_| !self.options.names);
@@ -173,7 +175,7 @@ impl World {
         }
     }
 
-    /// Looks at one device as it would be after a power cut now.
+    /// Checks the snapshots on one random device, as a power cut would leave it now.
     pub(super) fn probe_snapshots(&mut self) -> Result<(), Violation> {
         let node = self.users.rng.below(self.options.nodes.into()) as u8;
         self.after_power_cut(node)?
@@ -222,7 +224,8 @@ impl World {
         Ok(())
     }
 
-    /// What meta shows to be undone: a clone that is not flattened, or a volume at rest that is not told.
+    /// Describes unfinished work in the metadata: a clone that is not flattened, or an unheld volume whose devices lack
+    /// its table.
     pub(in crate::sim) fn open_chore(&self) -> Option<String> {
         let volumes = self.watched_state().filter(|_| self.options.snapshots)?.volumes();
         let (id, volume) = volumes.iter().find(|(id, volume)| {
@@ -240,14 +243,14 @@ impl World {
         without.map(|(id, _)| *id).collect()
     }
 
-    /// A removal gives up on a page that it can't read. The next opening frees that page's blocks, but they stay
-    /// in the counts.
+    /// Whether the block counts of `node` must be exact. A removal skips a page that it can't read. The next opening
+    /// frees that page's blocks, but they stay in the counts.
     fn counts_exactly(&self, node: u8) -> bool {
         let disk = &self.disks[usize::from(node)];
         !disk.had_read_errors && !disk.has_lied()
     }
 
-    /// How an in-sync copy differs from meta's table, or its counts from the blocks that it lists.
+    /// Describes how an in-sync replica's table differs from that in the metadata, or its counts from its blocks.
     pub(in crate::sim) fn views_differ(
         &self,
         node: u8,

@@ -18,25 +18,25 @@ use crate::sim::actors::meta::Order;
 use crate::sim::options::{BYTES_PER_GROUP, Focus};
 use crate::sim::world::World;
 
-/// Deeds in the phase with faults, on average.
+/// Average number of user actions (deeds) in the phase with faults.
 const DEEDS: u32 = 48;
-/// Orders of a seed at the most.
+/// Maximum number of orders in one seed.
 const ORDERS_MAX: usize = 60;
-/// Nobody asks for a snapshot while so many orders are open.
+/// Number of open orders at which users request no further snapshot.
 const OPEN_MAX: usize = 3;
-/// So many deeds are drawn at the most until one is possible.
+/// Maximum number of draws to find a deed that is possible.
 const DRAWS_MAX: usize = 4;
-/// No clone is made in a world with so many volumes.
+/// Number of volumes at which users create no further clone.
 const VOLUMES_MAX: usize = 4;
 /// Clones of larger snapshots are not flattened: that would be most of the seed's time.
 const FLATTEN_BYTES_MAX: u64 = 5 * CHUNK_BYTES;
-/// For so long at most a volume is left without a guest.
+/// Maximum time for which a volume is left without a guest.
 const REST: Duration = Duration::from_millis(2500);
 
 /// One kind of user action on snapshots. Returns `None` if the action is not possible in the current state.
 type Deed = fn(&mut World) -> Option<Result<(), Violation>>;
 
-/// Each deed, in how many mixed seeds of a thousand it is done at all, and its weight for each [`Focus`].
+/// Each deed, with the share of the `Mixed` seeds that do it (per thousand), and its weight for each [`Focus`].
 const ALL: [(Deed, u32, [u32; 5]); 11] = [
     (World::take_one, 1000, [6, 8, 0, 3, 4]),
     (World::take_several, 600, [4, 0, 10, 1, 0]),
@@ -79,7 +79,7 @@ impl World {
         self.watched_state()?.volumes().get(&id)
     }
 
-    /// The snapshots that meta has now.
+    /// Returns the snapshots that the metadata still has, as indexes of `Users::taken`.
     pub(super) fn living(&self) -> Vec<usize> {
         let state = self.watched_state();
         let lives = |at: &usize| state.is_some_and(|state| self.users.taken[*at].record(state).is_some());
@@ -92,7 +92,7 @@ impl World {
         (!all.is_empty()).then(|| *self.users.rng.pick(&all))
     }
 
-    /// A volume to take a snapshot of.
+    /// Picks a volume for a snapshot, unless too many orders are open.
     fn any_volume(&mut self) -> Option<VolumeId> {
         let open = self.users.requests.iter().filter(|request| request.is_open).count();
         (open < OPEN_MAX).then(|| self.users.rng.pick(&self.volumes).created.id)

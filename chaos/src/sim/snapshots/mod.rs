@@ -60,7 +60,7 @@ struct Request {
     asked: Asked,
     asked_at: Time,
     is_open: bool,
-    /// The snapshots that it still may clone, or roll back to. Indexes of [`Users::taken`].
+    /// The snapshots that the request may still clone or roll back to, as indexes of [`Users::taken`].
     sources: Vec<usize>,
 }
 
@@ -74,13 +74,14 @@ struct Taken {
     image: ImageId,
     /// The time from the request to the commit.
     span: RangeInclusive<Time>,
-    /// The snapshots that it descends from, also deleted ones.
+    /// The snapshots that this one descends from, including deleted ones.
     ancestors: Vec<usize>,
-    /// Whether a clone or a rollback was asked for. The checker then needs all its content.
+    /// Whether a clone of it or a rollback to it was requested. The checker then needs all its content.
     is_source: bool,
     /// Whether the devices know that it is committed, so that it outlasts a loss of the metadata.
     is_on_devices: bool,
-    /// Whether a deletion was asked for, or the metadata was lost too early.
+    /// Whether the snapshot may disappear: its deletion was requested, or the metadata was lost before the devices knew
+    /// it.
     may_vanish: bool,
 }
 
@@ -99,25 +100,26 @@ pub(super) struct Users {
     taken: Vec<Taken>,
     /// The snapshot that each head descends from.
     parents: BTreeMap<VolumeId, usize>,
-    /// The last generation before the last rollback.
+    /// For each volume that was rolled back, its last generation before the last rollback.
     rolled_back: BTreeMap<VolumeId, Generation>,
     /// The size in bytes to which each rollback has set a volume.
     restored_sizes: Vec<(VolumeId, u64)>,
     flattening: BTreeSet<VolumeId>,
     /// The locked snapshots, as indexes of `taken`, each with the incarnation and the replicas at the time of its lock.
     locks: BTreeMap<usize, (ClusterIncarnation, u8)>,
-    /// Until when no new guest is started on a volume.
+    /// The time until which no new guest is started on each volume.
     resting: BTreeMap<VolumeId, Time>,
     readers: BTreeMap<VolumeHandle, readers::Reader>,
     readers_made: u32,
-    /// The numbers and tables that tasks have brought.
+    /// The attempt numbers and table revisions that tasks have already brought to holders.
     news: BTreeSet<(VolumeId, Layer, TableRevision)>,
-    /// How many pauses guests still skip.
+    /// Number of pauses that guests will still skip.
     hurried: u32,
     watched: (ClusterIncarnation, u64),
-    /// Around a loss of the metadata nobody clones or rolls back: the devices may not have heard of it.
+    /// Whether clones and rollbacks are suspended. They are around a loss of the metadata, because the devices may not
+    /// know them yet.
     pub(super) is_careful: bool,
-    /// How often each thing has happened.
+    /// Number of snapshot operations, by kind.
     pub(super) counts: BTreeMap<&'static str, u64>,
 }
 
@@ -154,7 +156,7 @@ impl Users {
         self.rollbacks_of(volume).next().is_some()
     }
 
-    /// For each such request: whether it was forced.
+    /// Iterates over the requests to roll `volume` back, and yields whether each was forced.
     fn rollbacks_of(&self, volume: VolumeId) -> impl Iterator<Item = bool> {
         self.requests.iter().filter_map(move |request| match &request.order {
             Order::Job(JobRequest::RollBack(it)) if it.targets.iter().any(|target| target.volume == volume) => {
@@ -164,19 +166,21 @@ impl Users {
         })
     }
 
-    /// Whether anybody has asked to take this disk from its guest.
+    /// Whether a user has requested a forced rollback, which takes `volume` from its guest.
     pub(super) fn has_forced(&self, volume: VolumeId) -> bool {
         self.rollbacks_of(volume).any(|is_forced| is_forced)
     }
 
-    /// Guests keep their blocks when a rollback makes the volume smaller. They get errors until it has grown again.
+    /// Whether `op` lies beyond the size to which a rollback has shrunk its volume. It may fail until the volume has
+    /// grown again.
     pub(super) fn is_beyond_restored_end(&self, op: &Op) -> bool {
         self.restored_sizes
             .iter()
             .any(|(volume, bytes)| *volume == op.volume && op.blocks().end * BLOCK_BYTES as u64 > *bytes)
     }
 
-    /// The metadata is lost, and with it the open orders and the snapshots that the devices do not know.
+    /// Records a loss of the metadata, which ends the open orders and may lose the snapshots that the devices do not
+    /// know.
     pub(super) fn lose_metadata(&mut self) {
         self.requests.iter_mut().for_each(|request| request.is_open = false);
         self.taken
@@ -230,7 +234,7 @@ impl World {
         Ok(())
     }
 
-    /// The newest state that a metadata server has had, if one still has it.
+    /// Returns the newest state that the checker has seen, if a running metadata server still has it.
     fn watched_state(&self) -> Option<&State> {
         let mut states = self.meta_states();
         states
@@ -278,7 +282,7 @@ impl World {
         Ok(())
     }
 
-    /// The leader has answered an order. Only the refusals that faults and other users can cause are allowed.
+    /// Handles the leader's response to an order. Only the refusals that faults and other users can cause are allowed.
     pub(super) fn order_ended(&mut self, number: usize, result: Result<(), Refusal>) -> Result<(), Violation> {
         self.note(format_args!("order {number}: {result:?}"));
         let was_open = std::mem::take(&mut self.users.requests[number].is_open);
@@ -298,7 +302,7 @@ impl World {
         Ok(())
     }
 
-    /// A rollback may undo a size that guests know, and a recovery the wish to flatten.
+    /// Repeats a growth that a rollback has undone, or a request to flatten that a recovery has lost.
     fn repeat_lost_requests(&mut self, volume: usize) -> Result<(), Violation> {
         let id = self.volumes[volume].created.id;
         let bytes = self.options.volumes[volume].bytes;
@@ -328,8 +332,8 @@ impl World {
         }
     }
 
-    /// A process has acted. If it is a metadata server with news, the checker hears of them at once: from now on
-    /// anybody could list the snapshot, whether the answer has come or not.
+    /// Records new snapshots, clones and rollbacks, if `process` is a metadata server that has applied new entries.
+    /// They count from now on, because anybody could list them even before the response.
     pub(super) fn watch_snapshots(&mut self, process: Process) -> Result<(), Violation> {
         let (Process::Meta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
             return Ok(());
@@ -441,7 +445,7 @@ impl World {
         Some(())
     }
 
-    /// A new clone gets guests like any volume.
+    /// Records a new clone, so that it gets guests like any other volume.
     fn note_clone(&mut self, id: VolumeId, volume: &Volume) -> Result<(), Violation> {
         let is_meant = |request: &&mut Request| match &request.order {
             Order::Command(Command::Volume(VolumeCommand::CloneVolume(it))) => it.volume.name == volume.name,

@@ -18,9 +18,9 @@ use crate::sim::world::World;
 
 /// Handles of readers begin here, far above those of guests.
 const FIRST_HANDLE: u32 = 1 << 30;
-/// Blocks of one read at the most.
+/// Maximum number of blocks in one read.
 const READ_BLOCKS_MAX: u64 = 48;
-/// Lists cover so many blocks from the start at the most.
+/// Maximum number of blocks, from the start of the volume, that a list of changes covers.
 const LIST_BLOCKS_MAX: u64 = 3 * BLOCKS_PER_CHUNK as u64;
 const BYTES: u64 = BLOCK_BYTES as u64;
 
@@ -48,7 +48,8 @@ impl Users {
 }
 
 impl World {
-    /// Runs of blocks that cover all that was ever written within a snapshot's size. None crosses a chunk's end.
+    /// Returns runs of blocks that cover all that was ever written within a snapshot's size. None crosses a chunk's
+    /// end.
     pub(super) fn runs_of(&self, snapshot: usize) -> Vec<Range<u64>> {
         let taken = &self.users.taken[snapshot];
         let written = match self.options.initiators {
@@ -83,7 +84,7 @@ impl World {
         else {
             return Ok(());
         };
-        // After a recovery it has the size of its volume.
+        // After a recovery, a snapshot has the size of its volume.
         let end = taken.size_bytes.min(volume.history.snapshots[&taken.layer].size_bytes) / BYTES;
         let description = VolumeDescription {
             size: ByteSize(end * BYTES),
@@ -177,7 +178,7 @@ impl World {
             (Ok(VolumeReply::BlockStatus(extents)), Some(from)) if !extents.is_empty() => {
                 for extent in extents {
                     let end = blocks.start + extent.length / BYTES;
-                    // What no replica can list counts as changed.
+                    // Blocks that no replica can list are reported as changed.
                     let may_be_lost = self.may_inherit_damage(taken.volume, &(blocks.start..end))
                         || self.snapshot_awaits_late_replica(taken.volume, &(blocks.start..end));
                     if !(extent.data && may_be_lost) {

@@ -22,9 +22,9 @@ use crate::sim::names::Named;
 #[derive(Default)]
 pub(super) struct Guests {
     pub(super) named: BTreeMap<VolumeHandle, Named>,
-    /// Block devices that have not arrived yet.
+    /// The settings of the block devices that have not yet arrived at the gate, by handle.
     pub(super) devices: BTreeMap<VolumeHandle, (PlugPolicy, Option<Family>)>,
-    /// Their rings stop with the dirty log on, when they are closed.
+    /// The handles of the guests that migrate. When they are closed, their rings stop with the dirty log on.
     pub(super) migrating: BTreeSet<VolumeHandle>,
     /// Claims in flight, by call.
     pub(super) claims: BTreeMap<u64, VolumeId>,
@@ -55,7 +55,7 @@ fn guest_named(named: &Named) -> Guest {
     }
 }
 
-/// Where the rings of this session stand at its end. No two sessions end at the same place.
+/// Returns the position of the rings of `session` at its end. It is different for each session.
 fn end_of_rings(session: u32) -> RingPosition {
     RingPosition((u128::from(session) + 1).to_le_bytes())
 }
@@ -174,7 +174,7 @@ impl ClientActor {
         }
     }
 
-    /// What a probe needs, if another client holds the volume.
+    /// Returns the data for a read beside the holder (a probe), if another client holds the volume.
     pub(super) fn held(&self, ctx: &Ctx<'_>, id: VolumeId, placed: &Placed) -> Option<HeldVolume> {
         let volume = &placed.volume;
         guest_of(volume).filter(|holder| *holder != self.client)?;

@@ -14,7 +14,7 @@ use crate::sim::msg::{Msg, Placed};
 use crate::sim::process::Process;
 
 impl ClientActor {
-    /// A task counts if it is for this run of the process, and from the servers that the process follows.
+    /// Passes a task to the core, if it is for this run of the process and from the servers that the process follows.
     pub(super) fn take_task(&mut self, ctx: &mut Ctx<'_>, from: Process, client: ClientId, task: Task) {
         if client != self.client || ctx.following.sender != ctx.following.incarnation() {
             return;

@@ -4,22 +4,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// Failing seeds after which a batch ends.
+/// Number of failing seeds after which a batch ends.
 pub const FAILURES_MAX: usize = 10;
 
-/// How often somebody is told how far a batch is.
+/// Interval between two reports of a batch's progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The range of seeds to run in a batch, with its time limit and thread count.
 #[derive(Clone, Copy, Debug)]
 pub struct Seeds {
-    /// The first.
+    /// The first seed.
     pub first: u64,
-    /// How many; without a bound if `None`.
+    /// Number of seeds, or `None` for no limit.
     pub count: Option<u64>,
-    /// For how long at the most; a seed that has begun ends.
+    /// Time after which no further seed is started. Running seeds are finished.
     pub span: Option<Duration>,
-    /// On how many threads; as many as there are CPUs if `None`.
+    /// Number of threads, or `None` for one for each CPU.
     pub threads: Option<usize>,
 }
 
@@ -28,15 +28,15 @@ pub trait Tally: Default {
     /// Result of running one seed.
     type Outcome: Send;
 
-    /// Takes the outcome of one more seed.
+    /// Adds the outcome of one seed.
     fn add(&mut self, outcome: Self::Outcome);
 
-    /// How many seeds have failed.
+    /// Returns the number of seeds that have failed.
     fn failures(&self) -> usize;
 }
 
-/// Runs each of the seeds with `run`; `progress` is told how far the batch is, now and then. Outcomes are taken in the
-/// order in which seeds end, which is not that of their numbers.
+/// Runs each of the seeds with `run`, and calls `progress` at intervals. Outcomes are added in the order in which the
+/// seeds finish, which need not be that of their numbers.
 #[expect(clippy::disallowed_methods, reason = "how long seeds take is measured in real time")]
 pub fn run_seeds<T: Tally>(
     seeds: Seeds,

@@ -6,11 +6,11 @@ use std::fmt;
 /// Whether a fault is injected in a given test environment (the simulator, or real processes).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Injected {
-    /// It is.
+    /// The fault is injected.
     Yes,
-    /// Not yet.
+    /// The fault could be injected, but is not yet.
     NotYet,
-    /// It makes no sense there.
+    /// The fault does not apply to this environment.
     Never,
 }
 
@@ -27,17 +27,17 @@ impl fmt::Display for Injected {
 /// One entry of the fault catalogue.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// Where it strikes.
+    /// The layer of the system that the fault hits.
     pub layer: &'static str,
-    /// What it is called.
+    /// The name of the fault.
     pub name: &'static str,
-    /// What happens.
+    /// A description of the fault.
     pub what: &'static str,
-    /// In the simulator.
+    /// Whether the simulator injects the fault.
     pub sim: Injected,
-    /// With real processes.
+    /// Whether the tests with real processes inject the fault.
     pub live: Injected,
-    /// What a user may notice.
+    /// The effect that a user may notice.
     pub noticed: &'static str,
 }
 
@@ -60,14 +60,14 @@ const fn fault(
 }
 
 impl Fault {
-    /// It is injected with real processes too.
+    /// Marks the fault as injected with real processes too.
     const fn live(mut self) -> Fault {
         self.live = Injected::Yes;
         self
     }
 
-    /// It makes no sense with real processes: their connections repeat nothing, they share one clock, and nobody can
-    /// choose what each of them hears.
+    /// Marks the fault as impossible with real processes: their connections duplicate nothing, they share one clock,
+    /// and a test can't choose which messages each receives.
     const fn never_live(mut self) -> Fault {
         self.live = Injected::Never;
         self
@@ -477,7 +477,7 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
     },
 ];
 
-/// The catalogue as a table.
+/// Formats the catalogue as a table.
 pub fn table() -> String {
     let mut out = format!(
         "{:<10} {:<19} {:<8} {:<8} {}\n",

@@ -9,11 +9,11 @@ use crate::batch::{Seeds, Tally, run_seeds};
 /// Aggregated results of a batch of store crash tests.
 #[derive(Clone, Debug, Default)]
 pub struct StoreTotals {
-    /// Seeds that ran.
+    /// Number of seeds that have run.
     pub seeds: u64,
-    /// What they did, of those that passed.
+    /// The summed counts of the seeds that have passed.
     pub done: CrashTotals,
-    /// Those that failed, in order.
+    /// The failures, in the order of their seeds.
     pub failed: Vec<CrashFailure>,
 }
 
@@ -34,7 +34,7 @@ impl Tally for StoreTotals {
 }
 
 impl StoreTotals {
-    /// For machines.
+    /// Returns the totals as JSON.
     pub fn json(&self) -> serde_json::Value {
         let failed: Vec<_> = self
             .failed
@@ -105,8 +105,8 @@ impl std::fmt::Display for StoreTotals {
     }
 }
 
-/// Runs seeds, each with all its cuts, or only the cut at one moment of each, to replay a failure; `progress` is told
-/// how far it is, now and then.
+/// Runs `seeds`, each with all its power cuts, or to replay a failure only with the cut at `moment`. Calls `progress`
+/// at intervals.
 pub fn run(seeds: Seeds, moment: Option<u64>, planted: Planted, mut progress: impl FnMut(&StoreTotals)) -> StoreTotals {
     let run = |seed| {
         let mut run = CrashRun::from_seed(seed);

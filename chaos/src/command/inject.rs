@@ -102,7 +102,7 @@ fn fail(doing: &str, error: &dyn std::fmt::Display) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Until it is killed.
+/// Runs the proxy until the process is killed.
 pub(crate) fn proxy(args: &ProxyArgs) -> ExitCode {
     let proxy = match Proxy::start(args.listen, args.to, args.seed) {
         Ok(proxy) => Arc::new(proxy),
@@ -121,7 +121,7 @@ pub(crate) fn proxy(args: &ProxyArgs) -> ExitCode {
     }
 }
 
-/// Until it is told to end.
+/// Runs the shim until it is told to stop.
 pub(crate) fn shim(args: &ShimArgs) -> ExitCode {
     shim::sweep(&args.mount);
     let shim = match Shim::start(&args.backing, &args.mount, args.seed) {

@@ -36,7 +36,7 @@ struct Row {
     hunt: &'static Hunt,
     /// How a run with the bug ended, and after how many seconds.
     found: (Option<Failure>, f64),
-    /// The same without it.
+    /// The failure, if any, and the duration of the run without the bug.
     sound: (Option<Failure>, f64),
 }
 

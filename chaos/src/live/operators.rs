@@ -91,7 +91,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// A random walk.
+/// Draws `length` random steps from `seed`.
 pub fn walk(seed: u64, length: usize) -> Vec<Step> {
     let mut rng = Rng::stream(seed, "operators");
     let step = |_| {

@@ -85,7 +85,7 @@ impl Fault {
     }
 }
 
-/// A fault of this name; see [`Fault`].
+/// Creates an entry of a table of faults. [`Fault`] describes the arguments.
 pub(super) const fn fault(
     name: &'static str,
     catalogue: &'static str,

@@ -255,7 +255,7 @@ impl Vm {
     }
 }
 
-/// A disk for QEMU. It waits for an export that is not there yet, or that restarts.
+/// Returns QEMU's option for a disk over NBD. QEMU waits for an export that is not up yet, or that restarts.
 pub(super) fn drive(socket: &Path, volume: &str) -> String {
     format!(
         "driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={},file.export={volume},\
@@ -264,7 +264,7 @@ pub(super) fn drive(socket: &Path, volume: &str) -> String {
     )
 }
 
-/// A volume as a disk over vhost-user, at an export that may still be starting.
+/// Attaches a volume as a disk over vhost-user, at an export that may still be starting.
 pub(super) fn attach(cluster: &Cluster, export: u8, volume: &str) -> Result<String, Failure> {
     let dir = export_dir(&cluster.socket(export)).display().to_string();
     let path = wait_for(READY_BOUND, || {

@@ -21,17 +21,17 @@ const D: u8 = 3;
 
 /// The search that is expected to find a violation when one protocol rule is disabled.
 pub struct Canary {
-    /// Which one is left out.
+    /// The rule that is disabled.
     pub rule: Rule,
-    /// Where to look.
+    /// The scope of the search.
     pub scope: Scope,
-    /// A beginning, from which all that can follow is searched.
+    /// A script of first steps. The search covers all states that can follow it.
     pub begin: Option<fn(&mut Script)>,
-    /// It is found from the start as well, in a time that a person waits for.
+    /// Whether a search without that script also finds the violation in a reasonable time.
     pub from_start: bool,
 }
 
-/// The canary of a rule.
+/// Returns the search for a violation without `rule`.
 pub fn of(rule: Rule) -> Canary {
     let scope = scope_of(rule);
     let begin = begin_of(rule);
@@ -52,7 +52,7 @@ pub fn of(rule: Rule) -> Canary {
 }
 
 impl Canary {
-    /// Where the search begins, under all rules but those left out, and what led there.
+    /// Returns the model with `rules`, the state at which the search begins, and the actions that lead to that state.
     pub fn start(&self, rules: Rules, from_start: bool) -> (Model, State, Vec<Action>) {
         let model = Model {
             rules,
@@ -66,7 +66,7 @@ impl Canary {
         (model, state, way)
     }
 
-    /// Searches without the rule. A way that is found leads from the start of the scope.
+    /// Searches with the rule disabled. A counterexample includes the steps of the script.
     pub fn hunt(
         &self,
         from_start: bool,

@@ -6,18 +6,18 @@ use super::promises::Broken;
 use super::rules::{Rule, Rules};
 use super::state::{BLOCKS, Cell, Config, Holder, Op, Phase, Proposal, Set, State, WRITE_QUORUM};
 
-/// `S(I)`: members to seal.
+/// Returns `S(I)`, the number of in-sync members that an attachment must seal.
 pub fn seal_quorum(insync: Set) -> usize {
     (insync.len() + 1).saturating_sub(WRITE_QUORUM).max(1)
 }
 
-/// `C(I)`: members to confirm a read.
+/// Returns `C(I)`, the number of in-sync members that must confirm a read.
 pub fn confirm_quorum(insync: Set) -> usize {
     insync.len().min(WRITE_QUORUM)
 }
 
 impl Holder {
-    /// Members of `I` that count while reconciling: sealed, and not to be ejected.
+    /// Returns the members of `I` that count while reconciling: those that are sealed, and not about to be ejected.
     fn counted(&self) -> Set {
         self.sealed.and(self.config.insync).minus(self.ignored)
     }
@@ -28,18 +28,19 @@ impl Holder {
         self.counted().has(device) && (0..BLOCKS).all(|b| known[b].holds(self.newest[b].version()))
     }
 
-    /// Whether nothing can raise the base any more: every member of `I` was heard, or is not listened to.
+    /// Whether nothing can raise the base any more, because each member of `I` has responded or is ignored.
     pub fn is_settled(&self) -> bool {
         self.phase == Phase::Serving || self.config.insync.minus(self.sealed).minus(self.ignored).is_empty()
     }
 
-    /// Rule 22: whether a joiner has everything.
+    /// Whether the joining `device` has all blocks, so that it may be admitted (rule 22).
     pub fn is_admissible(&self, rules: Rules, g: u8, device: u8) -> bool {
         let has = |block| self.holds_or_supersedes(rules, g, device, block);
         self.adopted.has(device) && (!rules.has(Rule::AdmitEqual) || (0..BLOCKS).all(has))
     }
 
-    /// Rule 22 for one block: equal to the base, or of this generation and not older than what was acknowledged.
+    /// Whether `device` has the base of `block`, or a version of this generation that is at least the acknowledged one
+    /// (rule 22).
     fn holds_or_supersedes(&self, rules: Rules, g: u8, device: u8, block: usize) -> bool {
         let known = self.known[device as usize][block];
         let newest = self.newest[block].version();
@@ -50,7 +51,7 @@ impl Holder {
         version == newest || version > newest && (version.generation() == g || !rules.has(Rule::ResyncGeneration))
     }
 
-    /// A device has said what it holds of a block. Answers come in any order.
+    /// Records the state of a block that a device has reported. Responses may arrive in any order.
     ///
     /// What a member of `I` holds only grows while this holder has it sealed. A joiner may be taken back, by resync
     /// copies, to an older version of a lower generation: there the last word counts, and if that was an outdated one,
@@ -64,7 +65,7 @@ impl Holder {
         }
     }
 
-    /// Rule 16: which members may be read.
+    /// Returns the members from which `block` may be read (rule 16).
     pub fn readable(&self, rules: Rules, block: u8) -> Set {
         let insync = match self.proposed {
             Some(next) if rules.has(Rule::ReadBoth) => self.config.insync.and(next.insync),
@@ -77,7 +78,7 @@ impl Holder {
         insync.filter(|d| self.known[d as usize][block].holds(self.newest[block].version()))
     }
 
-    /// Rule 17: whether these are enough to vouch for a read.
+    /// Whether the confirmations of the members `by` are enough to complete a read (rule 17).
     pub fn is_vouched(&self, rules: Rules, by: Set) -> bool {
         let enough = |insync: Set| {
             let quorum = if rules.has(Rule::ConfirmQuorum) {
@@ -91,7 +92,7 @@ impl Holder {
         enough(self.config.insync) && next.is_none_or(|next| enough(next.insync))
     }
 
-    /// Rules 7, 10, 19 and 20: whether it may propose to eject that member.
+    /// Whether the holder may propose to eject `device` (rules 7, 10, 19 and 20).
     pub fn may_eject(&self, rules: Rules, device: u8) -> bool {
         let next = self.config.insync.without(device);
         if !self.may_propose(rules) || !self.config.insync.has(device) || next.len() < WRITE_QUORUM {
@@ -106,14 +107,15 @@ impl Holder {
         !self.is_equal(device) && (copied || !rules.has(Rule::CopyFirst))
     }
 
-    /// Whether all members of `I` that were heard are equal. While the base is not settled, more may come and raise it.
+    /// Whether all members of `I` that have responded are equal. Until the base is settled, others may still raise it.
     fn is_level(&self) -> bool {
         let counted = self.counted();
         self.complete && counted == counted.filter(|d| self.is_equal(d))
     }
 
-    /// Rules 7, 22 and 33: whether it may propose to admit that joiner. If it is equal to the members that were heard,
-    /// it stands in for one that was not: a member that comes later is compared with all of them.
+    /// Whether the holder may propose to admit the joining `device` (rules 7, 22 and 33). If the device equals the
+    /// members that have responded, it stands in for one that has not. A member that responds later is compared with
+    /// all of them.
     pub fn may_admit(&self, rules: Rules, g: u8, device: u8) -> bool {
         let next = self.config.insync.with(device);
         self.may_propose(rules)
@@ -123,13 +125,13 @@ impl Holder {
             && (self.is_known_on(next) || !rules.has(Rule::AdmitEqual))
     }
 
-    /// Rule 7: whether it may propose anything.
+    /// Whether the holder may propose any change of members (rule 7).
     pub fn may_propose(&self, rules: Rules) -> bool {
         let complete = self.complete || (!rules.has(Rule::ProposeComplete) && !self.sealed.is_empty());
         complete && self.proposed.is_none() && matches!(self.phase, Phase::Attaching | Phase::Serving)
     }
 
-    /// Rule 19: whether every acknowledged and every reconciled version is known durable on enough of them.
+    /// Whether each acknowledged or reconciled version is known to be durable on enough members of `next` (rule 19).
     fn is_known_on(&self, next: Set) -> bool {
         (0..BLOCKS).all(|block| {
             let has = |d: u8| self.known[d as usize][block].holds(self.newest[block].version());
@@ -139,7 +141,7 @@ impl Holder {
 }
 
 impl State {
-    /// A holder hears an answer.
+    /// Lets a holder handle a device's response.
     pub fn hear(&mut self, rules: Rules, answer: Message) -> Option<Broken> {
         let g = answer.holder();
         let holder = self.holder_mut(g);
@@ -159,7 +161,7 @@ impl State {
             return None;
         }
         if holder.ignored.has(device) {
-            // Left out, rule 10 lets the answer end the matter.
+            // Without rule 10, the response cancels the ejection.
             holder.ignored = holder.ignored.without(device);
             holder.proposed = None;
         }
@@ -176,13 +178,14 @@ impl State {
         self.settle(rules, g)
     }
 
-    /// Draws all conclusions at once: waiting with them would add nothing that the network does not do already.
+    /// Lets holder `g` do all that its knowledge allows, in one step. Separate steps would add no behaviour that the
+    /// delays of the network do not already cause.
     pub fn settle(&mut self, rules: Rules, g: u8) -> Option<Broken> {
         let mut broken = None;
         if self.holder(g).phase == Phase::Attaching {
             self.reconcile(rules, g);
         }
-        // Operations are under way before that only where holders serve early (rule 69).
+        // An attaching holder has operations in flight only if it serves early (rule 69).
         if matches!(self.holder(g).phase, Phase::Attaching | Phase::Serving) {
             for block in 0..BLOCKS as u8 {
                 broken = broken.or(self.acknowledge(rules, g, block));
@@ -193,7 +196,7 @@ impl State {
         broken
     }
 
-    /// Rules 6, 9 and 11.
+    /// Completes the attachment, makes the members equal, and then begins to serve (rules 6, 9 and 11).
     fn reconcile(&mut self, rules: Rules, g: u8) {
         let after_release = g > 1 && self.holder(g - 1).phase == Phase::Released;
         let holder = self.holder_mut(g);
@@ -248,7 +251,7 @@ impl State {
         }
     }
 
-    /// Rule 12.
+    /// Acknowledges the write to `block`, if it is durable on a quorum (rule 12).
     fn acknowledge(&mut self, rules: Rules, g: u8, block: u8) -> Option<Broken> {
         let holder = self.holder_mut(g);
         let Op::Write { cell, late } = holder.ops[block as usize] else {
@@ -270,7 +273,7 @@ impl State {
         self.acknowledged(g, block, cell.version(), late)
     }
 
-    /// Rule 17.
+    /// Completes the read of `block`, if enough members have confirmed it (rule 17).
     fn finish_read(&mut self, rules: Rules, g: u8, block: u8) -> Option<Broken> {
         let holder = self.holder_mut(g);
         let Op::Read {
@@ -289,7 +292,8 @@ impl State {
         self.returned(g, block, found, seen, top)
     }
 
-    /// Rule 21: adoption first, then copies of what differs.
+    /// Brings the joining members up to date: first they adopt the generation, then they get the blocks that differ
+    /// (rule 21).
     ///
     /// A resync copy may take a device back to an older version, if the local one is of a lower generation. So a second
     /// copy for the same block must never be older than the first: until I/O is served there must be one base only.
@@ -325,7 +329,7 @@ impl State {
                         cell,
                     });
                 } else if !settled && known.is_known() && !known.holds(cell.version()) {
-                    // A repair copy can't take it back, so there may be more than one base.
+                    // A repair copy never lowers a version, so it is safe while the base may still change.
                     self.net.send(Message::Repair {
                         holder,
                         device,
@@ -354,7 +358,7 @@ impl State {
         });
     }
 
-    /// A holder learns that its proposal was committed. Writes under way go to a joiner as well (rule 12).
+    /// Lets a holder learn that its proposal was committed. Writes in flight go to a joining member too (rule 12).
     pub fn adopt_config(&mut self, rules: Rules, g: u8, config: Config) -> Option<Broken> {
         let known_joining = self.holder(g).config.joining;
         for (block, op) in self.holder(g).ops.into_iter().enumerate() {
@@ -380,8 +384,8 @@ impl State {
             for device in ejected.iter() {
                 holder.known[device as usize] = [Cell::UNKNOWN; BLOCKS];
             }
-            // Also what it has answered and is still under way, up to when it joins again: it may drop its replica
-            // meanwhile.
+            // The responses in flight from these devices are dropped too, because a device may drop its replica before
+            // it joins again.
             let gone = ejected.or(config.joining.minus(known_joining));
             let is_of = |end: End| matches!(end, End::From(device) if gone.has(device));
             self.net

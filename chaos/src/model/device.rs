@@ -7,16 +7,16 @@ use super::state::{BLOCKS, Cell, Device, Version};
 /// Outcome of a request at a modelled device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Received {
-    /// The device has seen a higher generation.
+    /// The device refuses the request, because it has seen a higher generation.
     Refused,
-    /// There is nothing to answer for.
+    /// The device sends no response.
     Silent,
-    /// It is done, durably.
+    /// The request has taken effect durably, and this is the response.
     Answer(Message),
 }
 
 impl Device {
-    /// Takes a request.
+    /// Handles a request.
     pub fn receive(&mut self, rules: Rules, request: Message) -> Received {
         let lower = request.holder() < self.seal;
         let refusing = match request {
@@ -99,7 +99,8 @@ impl Device {
         }
     }
 
-    /// What it says of a block: of absence without a tombstone, that it is as old as the floor (rule 24).
+    /// Returns the state that the device reports for `block`. A block without data or tombstone has the floor's version
+    /// (rule 24).
     pub fn cell(&self, rules: Rules, block: u8) -> Cell {
         match self.cells[block as usize] {
             Cell::EMPTY if rules.has(Rule::AbsenceVersion) => Cell::absent(self.floor),
@@ -107,12 +108,12 @@ impl Device {
         }
     }
 
-    /// What it says of all blocks.
+    /// Returns the state that the device reports for each block.
     pub fn collect(&self, rules: Rules) -> [Cell; BLOCKS] {
         std::array::from_fn(|block| self.cell(rules, block as u8))
     }
 
-    /// What a write has to be newer than: an absent block is as old as the floor (rule 24).
+    /// Returns the version that a write to `block` must exceed. An absent block has the floor's version (rule 24).
     fn version(&self, block: u8) -> Version {
         match self.cells[block as usize] {
             Cell::EMPTY => self.floor,
@@ -152,19 +153,20 @@ impl Device {
         self.write_through(rules);
     }
 
-    /// Loses what is not on disk.
+    /// Loses all state that is not durable.
     pub fn crash(&mut self) {
         self.seal = self.seal_on_disk;
         self.cells = self.cells_on_disk;
     }
 
-    /// Puts all on disk.
+    /// Makes all state durable.
     pub fn flush(&mut self) {
         self.seal_on_disk = self.seal;
         self.cells_on_disk = self.cells;
     }
 
-    /// Drops its replica: the group does without it in this configuration. The generation is the volume's, and stays.
+    /// Drops the replica, which the configuration `epoch` does not need. The generation belongs to the volume, and
+    /// stays.
     pub fn forget(&mut self, rules: Rules, epoch: u8) {
         let (seal, epoch) = if rules.has(Rule::KeepGeneration) {
             (self.seal, epoch)

@@ -4,7 +4,7 @@ use std::hash::Hasher;
 
 use cairn_testkit::rng::mix;
 
-/// An odd number without a pattern: the golden ratio.
+/// The multiplier of the hash: an odd number without a pattern, derived from the golden ratio.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Incremental hasher that computes a model state's fingerprint.
@@ -16,7 +16,7 @@ pub struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Nothing hashed yet.
+    /// Creates a hasher that has had no input.
     pub fn new() -> Fingerprint {
         Fingerprint {
             sum: 0x243f_6a88_85a3_08d3,
@@ -25,7 +25,7 @@ impl Fingerprint {
         }
     }
 
-    /// Two words at once.
+    /// Adds two words to the hash.
     pub fn word(&mut self, words: (u64, u64)) {
         self.write_u64(words.0);
         self.write_u64(words.1);

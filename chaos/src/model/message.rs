@@ -5,113 +5,113 @@ use std::hash::Hasher;
 use super::fingerprint::Fingerprint;
 use super::state::{BLOCKS, Cell, DEVICES, Set, Version};
 
-/// Messages that may arrive at one time, at the most.
+/// Maximum number of messages in the network.
 const ROOM: usize = 48;
 
 /// A message in the replication model. `holder` is the generation of the holder that sent the request, or that a
 /// response is addressed to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Message {
-    /// A seal (rules 3, 6 and 9): adopt this generation, and say what you hold.
+    /// A seal, which asks a device to adopt the holder's generation and to report its blocks (rules 3, 6 and 9).
     Seal {
-        /// The holder that sends it.
+        /// The sending holder.
         holder: u8,
-        /// The device that gets it.
+        /// The receiving device.
         device: u8,
     },
-    /// It is durable, and this is what the device holds.
+    /// The response to `Seal`: the generation is durable.
     Sealed {
-        /// The holder that had asked.
+        /// The holder that has sent the request.
         holder: u8,
-        /// The device that answers.
+        /// The responding device.
         device: u8,
-        /// What it holds.
+        /// The device's state of each block.
         cells: [Cell; BLOCKS],
     },
-    /// Rule 21: adopt this generation, have a replica, and say what you hold.
+    /// Asks a joining device to adopt the holder's generation, to create a replica, and to report its blocks (rule 21).
     Join {
-        /// The holder that sends it.
+        /// The sending holder.
         holder: u8,
-        /// The device that gets it.
+        /// The receiving device.
         device: u8,
-        /// Of this configuration.
+        /// The epoch of the configuration in which the device joins.
         epoch: u8,
     },
-    /// It is so.
+    /// The response to `Join`: the device has the generation and a replica.
     Joined {
-        /// The holder that had asked.
+        /// The holder that has sent the request.
         holder: u8,
-        /// The device that answers.
+        /// The responding device.
         device: u8,
-        /// What it holds.
+        /// The device's state of each block.
         cells: [Cell; BLOCKS],
     },
-    /// Rule 12.
+    /// A guest's write or discard (rule 12).
     Write {
-        /// The holder that sends it.
+        /// The sending holder.
         holder: u8,
-        /// The device that gets it.
+        /// The receiving device.
         device: u8,
-        /// Where.
+        /// The block that is written.
         block: u8,
-        /// What.
+        /// The new state of the block.
         cell: Cell,
     },
     /// Rule 9: a repair copy, applied if it is newer.
     Repair {
-        /// The holder that sends it.
+        /// The sending holder.
         holder: u8,
-        /// The device that gets it.
+        /// The receiving device.
         device: u8,
-        /// Where.
+        /// The block that is copied.
         block: u8,
-        /// What.
+        /// The copied state of the block.
         cell: Cell,
     },
     /// Rule 21: a resync copy, applied if the local generation is lower or the version newer.
     Resync {
-        /// The holder that sends it.
+        /// The sending holder.
         holder: u8,
-        /// The device that gets it.
+        /// The receiving device.
         device: u8,
-        /// Where.
+        /// The block that is copied.
         block: u8,
-        /// What.
+        /// The copied state of the block.
         cell: Cell,
     },
-    /// To a write or a copy: what the device now holds of that block, durably.
+    /// The response to a write or a copy.
     Durable {
-        /// The holder that had asked.
+        /// The holder that has sent the request.
         holder: u8,
-        /// The device that answers.
+        /// The responding device.
         device: u8,
-        /// Where.
+        /// The block that was written.
         block: u8,
-        /// What.
+        /// The state of the block that is now durable on the device.
         cell: Cell,
     },
-    /// Rule 24: drop tombstones up to this version. It needs no answer.
+    /// Asks a device to drop its tombstones up to a version (rule 24). It has no response.
     Drop {
-        /// The holder that sends it.
+        /// The sending holder.
         holder: u8,
-        /// The device that gets it.
+        /// The receiving device.
         device: u8,
         /// The new floor.
         floor: Version,
-        /// The members of this configuration hold everything up to it.
+        /// The epoch of the configuration whose members all have everything up to the floor.
         epoch: u8,
     },
-    /// Rule 18: a proposal to meta.
+    /// A proposal to the metadata servers to change the members (rule 18).
     Change {
-        /// The holder that sends it.
+        /// The proposing holder.
         holder: u8,
-        /// How many it had proposed before.
+        /// Number of earlier proposals of this holder.
         number: u8,
-        /// The epoch that it follows.
+        /// The epoch of the configuration that the proposal replaces.
         epoch: u8,
-        /// `I′`
+        /// The proposed in-sync members (`I′`).
         insync: Set,
-        /// `J′`
+        /// The proposed joining members (`J′`).
         joining: Set,
     },
 }
@@ -128,7 +128,7 @@ pub enum End {
 }
 
 impl Message {
-    /// The generation that it belongs to.
+    /// Returns the generation of the holder that sends or receives the message.
     pub fn holder(self) -> u8 {
         match self {
             Message::Seal { holder, .. }
@@ -144,7 +144,7 @@ impl Message {
         }
     }
 
-    /// Its other end.
+    /// Returns the end of the message that is not the holder.
     pub fn end(self) -> End {
         match self {
             Message::Seal { device, .. }
@@ -160,11 +160,11 @@ impl Message {
         }
     }
 
-    /// Adds what it says to the hash of its device or, if it has none, to the common one.
+    /// Adds the message to the hash of its device or, if it has none, to the common hash.
     pub(super) fn hash_into(self, common: &mut Fingerprint, own: &mut [Fingerprint; DEVICES]) {
         match self.end() {
             End::To(device) | End::From(device) => {
-                // The network is in order, so what goes to or comes from one device is too.
+                // The network is sorted, so the messages of each device are hashed in a fixed order.
                 own[device as usize].write_u64(self.word());
             }
             End::Meta => {
@@ -189,7 +189,7 @@ impl Message {
         }
     }
 
-    /// All that it says but the name of its device, in one number.
+    /// Encodes the message, without its device, as one number.
     fn word(self) -> u64 {
         let at = |kind: u8, holder: u8, block: u8, cell: Cell| [kind, holder, block, cell.bits(), 0];
         let all = |kind: u8, holder: u8, cells: [Cell; BLOCKS]| [kind, holder, cells[0].bits(), cells[1].bits(), 1];
@@ -229,7 +229,7 @@ pub struct Net {
 }
 
 impl Net {
-    /// Nothing under way.
+    /// Creates an empty network.
     pub fn new() -> Net {
         Net {
             len: 0,
@@ -238,7 +238,7 @@ impl Net {
         }
     }
 
-    /// These, which are in order.
+    /// Creates a network with `messages`, which must be sorted.
     pub fn of(messages: &[Message]) -> Net {
         let mut net = Net::new();
         net.messages[..messages.len()].copy_from_slice(messages);
@@ -246,27 +246,27 @@ impl Net {
         net
     }
 
-    /// All of them, in order.
+    /// Iterates over the messages, in sorted order.
     pub fn iter(&self) -> impl Iterator<Item = Message> + '_ {
         self.as_slice().iter().copied()
     }
 
-    /// All of them, in order.
+    /// Returns the messages, in sorted order.
     pub fn as_slice(&self) -> &[Message] {
         &self.messages[..self.len as usize]
     }
 
-    /// Whether there is room for so many more.
+    /// Whether the network has room for `more` further messages.
     pub fn has_room(&self, more: usize) -> bool {
         self.len as usize + more <= ROOM
     }
 
-    /// Whether a message was lost for want of room. The protocol bears with that, but then not everything was searched.
+    /// Whether a message was dropped for lack of room. The protocol tolerates that, but the search is then incomplete.
     pub fn is_crowded(&self) -> bool {
         self.crowded
     }
 
-    /// Sends a message; one that is there already is there but once. Without room it is lost.
+    /// Adds a message, unless the network has it already. If the network is full, the message is lost.
     pub fn send(&mut self, message: Message) {
         let len = self.len as usize;
         if let Err(place) = self.as_slice().binary_search(&message) {
@@ -280,7 +280,7 @@ impl Net {
         }
     }
 
-    /// Takes a message out.
+    /// Removes `message` from the network.
     pub fn remove(&mut self, message: Message) {
         if let Ok(place) = self.as_slice().binary_search(&message) {
             self.messages.copy_within(place + 1..self.len as usize, place);
@@ -288,7 +288,7 @@ impl Net {
         }
     }
 
-    /// Takes out all for which it is not true.
+    /// Removes the messages that `keep` rejects.
     pub fn retain(&mut self, keep: impl Fn(Message) -> bool) {
         let mut kept = 0;
         for place in 0..self.len as usize {

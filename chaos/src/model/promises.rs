@@ -9,55 +9,55 @@ use super::state::{Cell, Device, Op, Phase, Set, State, Version, WRITE_QUORUM};
 pub enum Broken {
     /// Promise 1: an acknowledged write is not on a quorum of the members.
     Lost {
-        /// Of which block.
+        /// The block that was written.
         block: u8,
-        /// Which one.
+        /// The version of the lost write.
         version: Version,
     },
     /// Promise 2: a read has returned something older than what was completed before it began.
     Stale {
-        /// Of which block.
+        /// The block that was read.
         block: u8,
-        /// What it has returned.
+        /// The version that the read has returned.
         found: Version,
-        /// What had been completed.
+        /// The newest version that was completed before the read began.
         seen: Version,
     },
     /// Promise 2: a write that an older attachment had left open took effect after a newer one had completed something.
     Surfaced {
-        /// Of which block.
+        /// The block that was read.
         block: u8,
-        /// What the read has returned.
+        /// The version that the read has returned.
         found: Version,
-        /// What had been completed.
+        /// The newest version that was completed before the read began.
         seen: Version,
     },
     /// Promise 3: a write that was issued after a newer attachment had completed something was acknowledged.
     AcknowledgedLate {
-        /// To which holder.
+        /// The holder that has acknowledged the write.
         holder: u8,
-        /// Which one.
+        /// The version of the write.
         version: Version,
     },
     /// Promise 4: with one member dead, a holder that serves could not go on.
     Stuck {
-        /// Which holder.
+        /// The holder that is stuck.
         holder: u8,
-        /// Without which device.
+        /// The member whose death would stop the holder.
         dead: u8,
     },
     /// Promise 4: with one member dead at most, and all else well, a holder could not complete its operations.
     Stalled {
-        /// Which holder.
+        /// The holder that has stalled.
         holder: u8,
         /// The device that is dead.
         dead: Option<u8>,
     },
-    /// Sanity: the admission of a member was proposed that lacks something that was acknowledged.
+    /// A holder has proposed to admit a member that lacks an acknowledged write.
     Incomplete {
-        /// Which one.
+        /// The member to be admitted.
         device: u8,
-        /// What it lacks.
+        /// The version that the member lacks.
         version: Version,
     },
 }
@@ -77,7 +77,7 @@ impl fmt::Debug for Version {
     }
 }
 
-/// The name of a device.
+/// Returns the letter that stands for `device` in reports.
 pub fn device_name(device: u8) -> char {
     char::from(b'a' + device)
 }
@@ -123,8 +123,8 @@ impl fmt::Display for Broken {
 }
 
 impl State {
-    /// What a cell is worth: the write that made its content. Absence may be reported as old as a floor, which is
-    /// another block's version: then it is the newest discard up to there that made it.
+    /// Returns the version of the write that has produced the content of `cell`. An absent block may be reported with
+    /// the floor, which is another block's version. Its content then stems from the newest discard up to that floor.
     pub fn worth(&self, block: u8, cell: Cell) -> Version {
         if !cell.is_absent() {
             return cell.version();
@@ -134,7 +134,7 @@ impl State {
         Version(made.checked_ilog2().unwrap_or(0) as u8)
     }
 
-    /// What a device durably has of a block.
+    /// Returns the version of `block` that is durable on `device`.
     pub fn durable_on(&self, device: &Device, block: u8) -> Version {
         match device.cells_on_disk[block as usize] {
             Cell::EMPTY => self.worth(block, Cell::absent(device.floor)),
@@ -142,7 +142,7 @@ impl State {
         }
     }
 
-    /// Whether a device durably has what that write made, or something newer. Absence is absence, whoever made it.
+    /// Whether `device` durably has the content of `version`, or newer content. All discards count as the same content.
     fn has(&self, device: u8, block: u8, version: Version) -> bool {
         let device = self.device(device);
         let absent = device.cells_on_disk[block as usize].is_absent();
@@ -153,7 +153,7 @@ impl State {
         self.watch.discards[block as usize] & 1 << version.0 != 0
     }
 
-    /// An operation of a holder on a block has completed, with this version.
+    /// Records that holder `g` has completed an operation on `block` with `version`.
     fn completed(&mut self, g: u8, block: u8, version: Version) {
         let seen = &mut self.watch.seen[block as usize];
         let top = &mut self.watch.top[block as usize];
@@ -161,12 +161,12 @@ impl State {
         *top = (*top).max(g);
     }
 
-    /// The highest generation that has completed anything.
+    /// Returns the highest generation that has completed any operation.
     pub fn top(&self) -> u8 {
         self.watch.top.iter().copied().max().unwrap_or(0)
     }
 
-    /// A write was acknowledged.
+    /// Records and checks the acknowledgement of a write.
     pub fn acknowledged(&mut self, g: u8, block: u8, version: Version, late: bool) -> Option<Broken> {
         let newest = &mut self.watch.acknowledged[block as usize];
         *newest = (*newest).max(version);
@@ -174,19 +174,19 @@ impl State {
         late.then_some(Broken::AcknowledgedLate { holder: g, version })
     }
 
-    /// A read was answered; `seen` and `top` are those of its beginning.
+    /// Records and checks the result of a read. `seen` and `top` are the values from the start of the read.
     pub fn returned(&mut self, g: u8, block: u8, cell: Cell, seen: Version, top: u8) -> Option<Broken> {
         self.completed(g, block, self.found(block, cell, seen));
         self.judge_read(block, cell, seen, top)
     }
 
     fn found(&self, block: u8, cell: Cell, seen: Version) -> Version {
-        // Absence, as before: nothing tells which discard made it.
+        // If the block was absent before, nothing shows which discard has made it so.
         let is_as_before = cell.is_absent() && (seen == Version::ZERO || self.is_discard(block, seen));
         if is_as_before { seen } else { self.worth(block, cell) }
     }
 
-    /// Whether a read may return this, or write it back.
+    /// Checks that a read may return `cell`, or write it back.
     pub fn judge_read(&self, block: u8, cell: Cell, seen: Version, top: u8) -> Option<Broken> {
         let found = self.found(block, cell, seen);
         if found < seen {
@@ -198,7 +198,7 @@ impl State {
         }
     }
 
-    /// What must be true in every state.
+    /// Checks the invariants that must hold in every state.
     pub fn check(&self) -> Option<Broken> {
         for block in 0..super::state::BLOCKS as u8 {
             let version = self.watch.acknowledged[block as usize];
@@ -211,8 +211,8 @@ impl State {
         self.check_progress()
     }
 
-    /// Promise 4 for the newest holder: whichever member of three dies, the others can take writes, and have what reads
-    /// need.
+    /// Checks promise 4 for the newest holder: whichever of three members dies, the others can accept writes and serve
+    /// reads.
     fn check_progress(&self) -> Option<Broken> {
         let g = self.meta.granted;
         let holder = self.holder(g);
@@ -233,8 +233,8 @@ impl State {
         None
     }
 
-    /// A device whose admission is proposed holds everything that was acknowledged. What is acknowledged later it may
-    /// lack, like any member: from the proposal on the quorums of both configurations are needed.
+    /// Checks that a device whose admission is proposed has all acknowledged writes. It may lack later ones, like any
+    /// member, because from the proposal on writes need a quorum in both configurations.
     pub fn check_admitted(&self, device: u8) -> Option<Broken> {
         let lacks = |block: &u8| !self.has(device, *block, self.watch.acknowledged[*block as usize]);
         let block = (0..super::state::BLOCKS as u8).find(lacks)?;

@@ -13,15 +13,15 @@ macro_rules! rules {
         }
 
         impl Rule {
-            /// Every one, in the order of their numbers.
+            /// All rules, in the order of their numbers.
             pub const ALL: &'static [Rule] = &[$(Rule::$rule,)*];
 
-            /// What the command calls it.
+            /// Returns the rule's name for `chaos model --without`.
             pub fn name(self) -> &'static str {
                 match self { $(Rule::$rule => $name,)* }
             }
 
-            /// What happens where it is left out.
+            /// Describes the behaviour of the model without the rule.
             pub fn left_out(self) -> &'static str {
                 match self { $(Rule::$rule => $left_out,)* }
             }
@@ -38,9 +38,9 @@ rules! {
     SealDurable = ("3-durable", "a crash makes a device forget the generation it has answered"),
     /// Rule 3: lower generations' writes and repair copies are refused.
     RefuseWrites = ("3-writes", "writes and repair copies of lower generations are applied"),
-    /// Rule 3: and their reads.
+    /// Rule 3: reads of lower generations are refused.
     RefuseReads = ("3-reads", "reads of lower generations are answered, and count as who answers them"),
-    /// Rule 3: and their joins and resync copies.
+    /// Rule 3: joins and resync copies of lower generations are refused.
     RefuseResyncs = ("3-resyncs", "resync copies of lower generations are applied"),
     /// Rules 4 and 24: a device obeys no join, and drops no tombstones, for a configuration older than one it has seen.
     EpochOrder = ("4-epoch", "a device obeys joins, and drops tombstones, for configurations older than one it has seen"),
@@ -60,7 +60,7 @@ rules! {
     IgnoreEjected = ("10-ignore", "an answer of a member whose ejection is proposed makes the proposal void in the holder's eyes"),
     /// Rule 11: every member of `I` is equal to the base before I/O is served.
     AllEqual = ("11-all", "I/O is served as soon as the attachment is complete"),
-    /// Rule 11: and no change is pending.
+    /// Rule 11: no change of members is pending when I/O begins to be served.
     NonePending = ("11-pending", "I/O is served on I′ before its commit is known"),
     /// Rule 12: joining members do not count.
     JoiningUncounted = ("12-joining", "answers of joining members count for the quorum"),
@@ -74,11 +74,11 @@ rules! {
     ReadBoth = ("16-both", "while a change is pending, reads go by I alone"),
     /// Rule 17: `C(I)` members confirm.
     ConfirmQuorum = ("17-members", "S(I) members confirm a read instead of C(I)"),
-    /// Rule 17: after the read began.
+    /// Rule 17: only confirmations from after the start of a read count.
     ConfirmAfter = ("17-after", "confirmations from before a read count for it"),
     /// Rule 18: meta commits only what the last generation proposes.
     LastGeneration = ("18-generation", "meta commits changes that older generations propose"),
-    /// Rule 18: and only if the epoch matches.
+    /// Rule 18: meta commits a proposal only if its epoch matches.
     EpochMatches = ("18-epoch", "meta commits changes that follow another epoch"),
     /// Rule 18: the outcome of a proposal is known by who made the configuration, not by what it says.
     OwnOutcome = ("18-outcome", "a holder takes a newer holder's change for its own, if it says the same"),
@@ -119,7 +119,7 @@ rules! {
 }
 
 impl Rule {
-    /// The rule of that name.
+    /// Returns the rule with this name, if there is one.
     pub fn named(name: &str) -> Option<Rule> {
         Rule::ALL.iter().copied().find(|rule| rule.name() == name)
     }
@@ -138,20 +138,20 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// All of them.
+    /// The set in which all rules are enabled.
     pub const ALL: Rules = Rules { left_out: None };
 
-    /// All but one.
+    /// Returns the set of all rules except `rule`.
     pub fn without(rule: Rule) -> Rules {
         Rules { left_out: Some(rule) }
     }
 
-    /// Whether it is obeyed.
+    /// Whether `rule` is enabled.
     pub fn has(self, rule: Rule) -> bool {
         self.left_out != Some(rule)
     }
 
-    /// Which one is not obeyed.
+    /// Returns the disabled rule, if there is one.
     pub fn left_out(self) -> Option<Rule> {
         self.left_out
     }

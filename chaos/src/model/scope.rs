@@ -6,51 +6,51 @@ use super::state::{Config, Device, HOLDERS, Holder, Phase, Set, State};
 /// The way in which reads are validated in a search scope, if there are any (rules 8 and 17).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reads {
-    /// There are none.
+    /// Holders do not read.
     No,
-    /// Members confirm each.
+    /// Members confirm each read.
     Confirmed,
-    /// Under read grants.
+    /// Holders read under read grants.
     Granted,
 }
 
 /// The bounds and enabled actions of one model search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scope {
-    /// What the command calls it.
+    /// The scope's name for `chaos model --scope`.
     pub name: &'static str,
-    /// Blocks.
+    /// Number of blocks.
     pub blocks: u8,
-    /// Writes per holder.
+    /// Maximum number of writes of each holder.
     pub writes: [u8; HOLDERS],
-    /// Discards among the writes.
+    /// Whether writes may be discards.
     pub discards: bool,
-    /// Reads.
+    /// Whether holders read, and how their reads are validated.
     pub reads: Reads,
     /// Holders read ahead.
     pub reads_ahead: bool,
     /// Holders read and write before the members are equal.
     pub early: bool,
-    /// Holders, with the first, which serves from the start.
+    /// Number of holders, including the first, which serves from the start.
     pub holders: u8,
-    /// Configuration changes.
+    /// Maximum number of configuration changes.
     pub changes: u8,
     /// Members are ejected.
     pub ejects: bool,
     /// Members join and are admitted.
     pub joins: bool,
-    /// Answers that are late at one time.
+    /// Maximum number of delayed responses at one time.
     pub late: u8,
     /// Holders release their attachment in order.
     pub releases: bool,
     /// Devices outside the group drop their replica.
     pub forgets: bool,
-    /// Holders hear that they are refused, and die of it. Never acting again is the same to everyone else, so it is
-    /// left out where every state counts.
+    /// Whether holders learn that they are refused, and stop. To all others that looks like a holder that never acts
+    /// again, so large scopes omit it.
     pub refusals: bool,
 }
 
-/// What is searched whole before a change lands: together a few minutes.
+/// The scopes that are searched completely before a change lands. Together they take a few minutes.
 pub const SCOPES: &[(Scope, &str)] = &[
     (
         Scope {
@@ -184,7 +184,7 @@ pub const SCOPES: &[(Scope, &str)] = &[
     ),
 ];
 
-/// Larger ones, for a machine that has nothing else to do; they end at the bound of memory at the latest.
+/// Larger scopes, for an otherwise idle machine. Their searches end at the memory limit at the latest.
 pub const DEEP: &[(Scope, &str)] = &[
     (
         Scope {
@@ -280,7 +280,7 @@ pub const DEEP: &[(Scope, &str)] = &[
 ];
 
 impl Scope {
-    /// Nothing but attachments and writes: what others add to.
+    /// Returns a scope with only attachments and writes, on which the others build.
     pub const fn plain(name: &'static str) -> Scope {
         Scope {
             name,
@@ -301,7 +301,7 @@ impl Scope {
         }
     }
 
-    /// The world at the start: h1 serves an empty volume on a, b and c.
+    /// Returns the initial state, in which h1 serves an empty volume on a, b and c.
     pub fn start(&self) -> State {
         let insync = Set(0b0111);
         let config = Config {
@@ -341,7 +341,7 @@ impl Scope {
             first.known[member as usize] = cells;
         }
         if self.forgets {
-            // What created the replicas may arrive again.
+            // The requests that have created the replicas may arrive again.
             for device in insync.iter() {
                 state.net.send(super::message::Message::Join {
                     holder: 1,

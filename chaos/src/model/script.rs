@@ -13,7 +13,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// At the start of the model's scope.
+    /// Creates an empty script at the initial state of the model's scope.
     pub fn new(model: Model) -> Script {
         Script {
             model,
@@ -22,12 +22,12 @@ impl Script {
         }
     }
 
-    /// What has become of the world, and what was done.
+    /// Returns the final state, and the actions that have led to it.
     pub fn end(self) -> (State, Vec<Action>) {
         (self.state, self.way)
     }
 
-    /// Does one thing, which is among those that can happen.
+    /// Performs `action`.
     ///
     /// # Panics
     ///
@@ -100,7 +100,7 @@ impl Script {
         self.exchange(holder, devices)
     }
 
-    /// The members as meta has them.
+    /// Returns the members of the committed configuration.
     pub fn members(&self) -> Set {
         self.state.meta.config.insync
     }

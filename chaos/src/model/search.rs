@@ -8,30 +8,30 @@ use super::state::{Holder, Phase, State};
 use super::step::{Action, Model};
 use super::visited::Visited;
 
-/// States of a layer that a thread takes at a time.
+/// Number of states of a layer that a thread takes at a time.
 const PIECE: usize = 64;
 
 /// Resource limits of a breadth-first search.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Steps from the start.
+    /// Maximum number of steps from the initial state.
     pub depth: u32,
-    /// Bytes for states and fingerprints, about.
+    /// Approximate limit of the memory for states and fingerprints, in bytes.
     pub memory: u64,
-    /// Threads.
+    /// Number of threads.
     pub threads: usize,
 }
 
 /// Reason why a search ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// There is no state that it has not seen.
+    /// All reachable states were visited.
     Complete,
     /// All states up to the depth were seen.
     Depth,
     /// All states up to the depth reached were seen; more would not fit into memory.
     Memory,
-    /// Whoever is told of the progress wanted no more.
+    /// The progress callback has stopped the search.
     Stopped,
     /// A promise was broken.
     Broken,
@@ -40,17 +40,17 @@ pub enum End {
 /// Result of a breadth-first search: statistics and any counterexample.
 #[derive(Debug)]
 pub struct Found {
-    /// How it ended.
+    /// The reason why the search has ended.
     pub end: End,
-    /// Different states.
+    /// Number of distinct states that were visited.
     pub states: u64,
-    /// Steps that were tried.
+    /// Number of transitions that were tried.
     pub steps: u64,
-    /// Steps from the start of which all states were seen.
+    /// The depth up to which all states were visited.
     pub depth: u32,
-    /// Messages were lost for want of room in the model, so not everything was seen.
+    /// Whether the model has dropped messages for lack of room, so that the search is incomplete.
     pub crowded: bool,
-    /// What was broken, and the shortest way there.
+    /// The violation, if there is one, and the shortest sequence of actions that leads to it.
     pub broken: Option<(Broken, Vec<Action>)>,
 }
 
@@ -108,8 +108,8 @@ struct Part {
     broken: Vec<(Broken, u64, Action)>,
 }
 
-/// Searches from a state on. `tell` is told states, depth and size of the layer, once per layer, and may stop the
-/// search.
+/// Searches breadth first from `start`. After each layer, `tell` gets the number of states, the depth and the layer's
+/// size, and may stop the search.
 pub fn search(
     model: &Model,
     start: &State,
@@ -156,7 +156,7 @@ pub fn search(
         let broken = parts.iter().flat_map(|part| &part.broken);
         if let Some((broken, from, action)) = broken.min_by_key(|(broken, from, _)| (*broken, *from)) {
             let mut way = way_to(model, start, &visited, *from);
-            // The way may lead to the same state under other names of devices, so the last step is looked up again.
+            // The path may reach the same state with other names of devices, so its last step is looked up again.
             let last = last_step(model, start, &way, *broken).unwrap_or(*action);
             way.push(last);
             found.end = End::Broken;
@@ -183,7 +183,7 @@ fn expand(model: &Model, layer: &[Packed], taken: &AtomicUsize, visited: &Visite
     let mut part = Part::default();
     let mut actions = Vec::new();
     loop {
-        // Looked at before a piece is taken: the thread that takes the last one has room for it.
+        // The limit is checked before a piece is taken, so that each piece that was taken is finished.
         if part.bytes + visited.bytes() > room {
             return part;
         }
@@ -213,8 +213,8 @@ fn expand(model: &Model, layer: &[Packed], taken: &AtomicUsize, visited: &Visite
     }
 }
 
-/// The actions that lead to a state that was visited. Replayed from the start with the true names of devices: at each
-/// step the action is taken that leads to a state which is the next one but for names.
+/// Returns the actions that lead to a visited state. Fingerprints ignore the names of devices, so the path is replayed
+/// from the start, and each step picks the action whose result has the next fingerprint.
 fn way_to(model: &Model, start: &State, visited: &Visited, to: u64) -> Vec<Action> {
     let mut marks = vec![to];
     while let Some(parent) = visited.parent(marks[marks.len() - 1]).filter(|parent| *parent != 0) {
@@ -237,7 +237,7 @@ fn way_to(model: &Model, start: &State, visited: &Visited, to: u64) -> Vec<Actio
     way
 }
 
-/// The step after a way that breaks that kind of promise.
+/// Returns the action after `way` that breaks the same kind of promise as `broken`.
 fn last_step(model: &Model, start: &State, way: &[Action], broken: Broken) -> Option<Action> {
     let mut state = start.clone();
     for action in way {

@@ -5,15 +5,15 @@ use std::hash::Hasher;
 use super::fingerprint::Fingerprint;
 use super::message::Net;
 
-/// Devices: three replicas and a spare.
+/// Number of devices: three replicas and a spare.
 pub const DEVICES: usize = 4;
-/// Starts of a coordinator at the most: three holders, and one more that heals what random walks have left.
+/// Maximum number of holders: three, and one more that heals the group after a random walk.
 pub const HOLDERS: usize = 4;
-/// Blocks at the most.
+/// Maximum number of blocks.
 pub const BLOCKS: usize = 2;
-/// Copies that make a write durable (`W`).
+/// Number of copies that make a write durable (`W`).
 pub const WRITE_QUORUM: usize = 2;
-/// Writes of one holder at the most: the two low bits of a version.
+/// Maximum number of writes of one holder. Their number must fit into the two low bits of a version.
 pub const WRITES: u8 = 3;
 
 /// A bit set of devices.
@@ -21,60 +21,60 @@ pub const WRITES: u8 = 3;
 pub struct Set(pub u8);
 
 impl Set {
-    /// No device.
+    /// The empty set.
     pub const NONE: Set = Set(0);
 
-    /// The set of one.
+    /// Returns the set that has only `device`.
     pub fn one(device: u8) -> Set {
         Set(1 << device)
     }
 
-    /// Whether it is in.
+    /// Whether the set contains `device`.
     pub fn has(self, device: u8) -> bool {
         self.0 & (1 << device) != 0
     }
 
-    /// How many there are.
+    /// Returns the number of devices in the set.
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Those of either.
+    /// Returns the union of the two sets.
     pub fn or(self, other: Set) -> Set {
         Set(self.0 | other.0)
     }
 
-    /// Those of both.
+    /// Returns the intersection of the two sets.
     pub fn and(self, other: Set) -> Set {
         Set(self.0 & other.0)
     }
 
-    /// Those that are not in the other.
+    /// Returns the devices that are not in `other`.
     pub fn minus(self, other: Set) -> Set {
         Set(self.0 & !other.0)
     }
 
-    /// With one more.
+    /// Returns the set with `device` added.
     pub fn with(self, device: u8) -> Set {
         self.or(Set::one(device))
     }
 
-    /// Without that one.
+    /// Returns the set with `device` removed.
     pub fn without(self, device: u8) -> Set {
         self.minus(Set::one(device))
     }
 
-    /// Them, in order.
+    /// Iterates over the devices, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u8> {
         (0..DEVICES as u8).filter(move |device| self.has(*device))
     }
 
-    /// Those for which it is true.
+    /// Returns the devices that `is_so` accepts.
     pub fn filter(self, is_so: impl Fn(u8) -> bool) -> Set {
         Set(self
             .iter()
@@ -89,21 +89,21 @@ impl Set {
 pub struct Version(pub u8);
 
 impl Version {
-    /// Before any write.
+    /// The version of a block that was never written.
     pub const ZERO: Version = Version(0);
 
-    /// Write `s` of generation `g`.
+    /// Returns the version of write number `s` of generation `g`.
     pub fn new(g: u8, s: u8) -> Version {
         debug_assert!(g as usize <= HOLDERS && (1..=WRITES).contains(&s), "({g},{s})");
         Version(g << 2 | s)
     }
 
-    /// The generation that wrote it.
+    /// Returns the generation that has written this version.
     pub fn generation(self) -> u8 {
         self.0 >> 2
     }
 
-    /// Its number in that generation.
+    /// Returns the sequence number within the generation.
     pub fn number(self) -> u8 {
         self.0 & 3
     }
@@ -120,44 +120,44 @@ impl Default for Cell {
 }
 
 impl Cell {
-    /// Never written, or its tombstone was dropped.
+    /// A block that was never written, or whose tombstone was dropped.
     pub const EMPTY: Cell = Cell(Cell::ABSENT);
-    /// A coordinator's: nobody said yet.
+    /// In a coordinator: a block that the device has not reported yet.
     pub const UNKNOWN: Cell = Cell(0x7f);
     const ABSENT: u8 = 0x80;
 
-    /// Data of that version.
+    /// Returns a block with the data of `version`.
     pub fn data(version: Version) -> Cell {
         Cell(version.0)
     }
 
-    /// Absence of that version.
+    /// Returns a block that is absent as of `version`.
     pub fn absent(version: Version) -> Cell {
         Cell(version.0 | Cell::ABSENT)
     }
 
-    /// All of it in one byte.
+    /// Returns the cell's encoding as one byte.
     pub fn bits(self) -> u8 {
         self.0
     }
 
-    /// Its version. An unknown cell has none: ask [`Cell::is_known`] first.
+    /// Returns the cell's version. An unknown cell has none, so check [`Cell::is_known`] first.
     pub fn version(self) -> Version {
         debug_assert!(self.is_known(), "an unknown cell has no version");
         Version(self.0 & !Cell::ABSENT)
     }
 
-    /// Whether there is no content.
+    /// Whether the block has no data.
     pub fn is_absent(self) -> bool {
         self.0 & Cell::ABSENT != 0
     }
 
-    /// Whether somebody has said what is there.
+    /// Whether the device has reported the block's state.
     pub fn is_known(self) -> bool {
         self != Cell::UNKNOWN
     }
 
-    /// Whether it is known, and not older.
+    /// Whether the cell is known, and at least as new as `version`.
     pub fn holds(self, version: Version) -> bool {
         self.is_known() && self.version() >= version
     }
@@ -166,16 +166,16 @@ impl Cell {
 /// A group's membership configuration, as stored by the metadata servers or as last read by a holder.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Config {
-    /// Number of the configuration.
+    /// The epoch, which numbers the group's configurations.
     pub epoch: u8,
-    /// `I`
+    /// The in-sync members (`I`).
     pub insync: Set,
-    /// `J`
+    /// The joining members (`J`).
     pub joining: Set,
 }
 
 impl Config {
-    /// `I ∪ J`
+    /// Returns all members (`I ∪ J`).
     pub fn all(self) -> Set {
         self.insync.or(self.joining)
     }
@@ -188,46 +188,46 @@ pub struct Meta {
     pub granted: u8,
     /// The group's configuration.
     pub config: Config,
-    /// The generation that had proposed it.
+    /// The generation that has proposed `config`.
     pub proposer: u8,
 }
 
 /// State of a modelled device. All fields are durable unless documented otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Device {
-    /// The highest generation of the volume that it has seen.
+    /// The highest generation of the volume that the device has seen.
     pub seal: u8,
-    /// The newest configuration of the group that it was told of.
+    /// The epoch of the newest configuration that the device has seen.
     pub epoch: u8,
-    /// Whether it has a replica of the group.
+    /// Whether the device has a replica of the group.
     pub replica: bool,
-    /// Per block what it holds.
+    /// The state of each block.
     pub cells: [Cell; BLOCKS],
     /// Tombstones up to this version are dropped.
     pub floor: Version,
-    /// Volatile: what a crash brings back of `seal`. Equal to it while rule 3 is obeyed.
+    /// The value that `seal` has after a crash. The two are equal while rule 3 is enabled.
     pub seal_on_disk: u8,
-    /// Volatile: what a crash brings back of `cells`. Equal to them while rule 13 is obeyed.
+    /// The value that `cells` has after a crash. The two are equal while rule 13 is enabled.
     pub cells_on_disk: [Cell; BLOCKS],
 }
 
 /// Lifecycle phase of a modelled holder.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Phase {
-    /// Not started.
+    /// The holder has not started.
     #[default]
     Waiting,
-    /// It has read the group map and has no generation: only without rule 2.
+    /// The holder has read the group map, and has no generation yet. This occurs only without rule 2.
     MapFirst,
-    /// It has a generation and no group map.
+    /// The holder has a generation, and has not read the group map.
     Granted,
-    /// Sealing, then reconciling.
+    /// The holder seals the members, and then reconciles them.
     Attaching,
     /// Reads and writes are served.
     Serving,
-    /// Drained and let go, in order.
+    /// The holder has finished its operations, and has released the volume.
     Released,
-    /// Somebody refused it: there is a newer one.
+    /// A device has refused the holder, because a newer one exists.
     Fenced,
 }
 
@@ -235,25 +235,26 @@ pub enum Phase {
 /// (rule 15).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Op {
-    /// None.
+    /// No operation is in flight.
     #[default]
     Idle,
     /// A write or discard.
     Write {
-        /// What it writes.
+        /// The new state of the block.
         cell: Cell,
-        /// Watched only: a newer attachment had completed an operation before this one was issued.
+        /// For the checker only: whether a newer attachment had completed an operation before this one was issued.
         late: bool,
     },
     /// A read that waits for members to confirm its generation.
     Read {
-        /// What a member answered.
+        /// The state of the block that a member has returned.
         found: Cell,
-        /// Members that have confirmed since it began.
+        /// The members that have confirmed the generation since the read began.
         vouched: Set,
-        /// Watched only: the newest version that anybody had completed before it began.
+        /// For the checker only: the newest version that any holder had completed before the read began.
         seen: Version,
-        /// Watched only: the highest generation that had completed an operation on the block before it began.
+        /// For the checker only: the highest generation that had completed an operation on the block before the read
+        /// began.
         top: u8,
     },
 }
@@ -261,9 +262,9 @@ pub enum Op {
 /// A proposed configuration change whose outcome the holder does not know yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Proposal {
-    /// `I′`
+    /// The proposed in-sync members (`I′`).
     pub insync: Set,
-    /// `J′`
+    /// The proposed joining members (`J′`).
     pub joining: Set,
 }
 
@@ -271,35 +272,35 @@ pub struct Proposal {
 /// counted from 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Holder {
-    /// How far it is.
+    /// The holder's phase in its lifecycle.
     pub phase: Phase,
-    /// The configuration that it knows to be committed.
+    /// The newest configuration that the holder knows to be committed.
     pub config: Config,
-    /// What it has proposed without knowing the outcome.
+    /// The holder's proposal whose outcome it does not know yet.
     pub proposed: Option<Proposal>,
-    /// How often it has proposed something.
+    /// Number of proposals that the holder has made.
     pub proposals: u8,
     /// The attachment is complete (rule 6).
     pub complete: bool,
-    /// Members that are sealed, as far as it has heard.
+    /// The members that the holder knows to be sealed.
     pub sealed: Set,
-    /// Joining members that have adopted its generation.
+    /// The joining members that have adopted the holder's generation.
     pub adopted: Set,
-    /// Members that it wants ejected: what they answer counts no more (rule 10).
+    /// The members that the holder wants ejected. Their responses no longer count (rule 10).
     pub ignored: Set,
     /// What each device is known to hold durably.
     pub known: [[Cell; BLOCKS]; DEVICES],
-    /// The base while reconciling; then the newest acknowledged version.
+    /// For each block: the base while reconciling, and afterwards the newest acknowledged version.
     pub newest: [Cell; BLOCKS],
-    /// What is under way.
+    /// The operation in flight on each block.
     pub ops: [Op; BLOCKS],
-    /// What was read ahead, if it is known.
+    /// The state of each block that was read ahead, or unknown.
     pub ahead: [Cell; BLOCKS],
-    /// Writes issued.
+    /// Number of writes that the holder has issued.
     pub issued: u8,
-    /// Members that have granted it reads, while both sides hold to that (rule 8).
+    /// The members whose read grant to this holder is valid on both sides (rule 8).
     pub granted_by: Set,
-    /// Members that have confirmed at some time: only used without rule 17.
+    /// The members that have ever confirmed the generation. Used only without rule 17.
     pub confirmed: Set,
 }
 
@@ -326,7 +327,7 @@ impl Default for Holder {
 }
 
 impl Holder {
-    /// It still acts.
+    /// Whether the holder has a generation, and has neither released the volume nor been fenced.
     pub fn acts(&self) -> bool {
         matches!(self.phase, Phase::Granted | Phase::Attaching | Phase::Serving)
     }
@@ -356,37 +357,36 @@ pub struct State {
     pub holders: [Holder; HOLDERS],
     /// Messages that may arrive.
     pub net: Net,
-    /// What the onlooker noted.
+    /// The observer's record, against which the invariants are checked.
     pub watch: Watch,
 }
 
 impl State {
-    /// The device of that number.
+    /// Returns the device with this number.
     pub fn device(&self, device: u8) -> &Device {
         &self.devices[device as usize]
     }
 
-    /// The same, to change it.
+    /// Returns the device with this number, for a change.
     pub fn device_mut(&mut self, device: u8) -> &mut Device {
         &mut self.devices[device as usize]
     }
 
-    /// The holder of that generation.
+    /// Returns the holder of generation `g`.
     pub fn holder(&self, g: u8) -> &Holder {
         &self.holders[g as usize - 1]
     }
 
-    /// The same, to change it.
+    /// Returns the holder of generation `g`, for a change.
     pub fn holder_mut(&mut self, g: u8) -> &mut Holder {
         &mut self.holders[g as usize - 1]
     }
 
-    /// One number for the state, the same for all states that differ only by the names of their devices.
+    /// Returns a hash of the state that is equal for all states which differ only by the names of their devices.
     ///
-    /// Whatever the state says of a device is said of one device alone: its own fields, what each holder knows of it,
-    /// whether it is in this set or that, the messages to and from it. So the state is what it says without devices,
-    /// and a bag of what it says of each; the bag is a sum, in which order does not count. Exact but for collisions of
-    /// 64-bit numbers, and much cheaper than trying permutations.
+    /// Each fact concerns at most one device: its own fields, a holder's knowledge of it, its membership in a set, or a
+    /// message to or from it. So the facts of each device are hashed separately, and the sum of these hashes ignores
+    /// their order. That is exact except for collisions of 64-bit hashes, and much cheaper than trying permutations.
     pub fn fingerprint(&self) -> u64 {
         let mut own: [Fingerprint; DEVICES] = std::array::from_fn(|_| Fingerprint::new());
         let mut common = Fingerprint::new();
@@ -422,7 +422,7 @@ impl State {
 }
 
 impl Device {
-    /// All of it in one number.
+    /// Encodes the device's state as one number.
     fn word(&self) -> u64 {
         let bytes = [
             self.seal | self.seal_on_disk << 3 | u8::from(self.replica) << 6,
@@ -439,7 +439,7 @@ impl Device {
 }
 
 impl Holder {
-    /// Whether the device is in each of its sets.
+    /// Returns one bit for each of the holder's sets, which is set if the set contains `device`.
     fn bits_of(&self, device: u8) -> u64 {
         let vouched = self.ops.map(|op| match op {
             Op::Read { vouched, .. } => vouched,
@@ -461,7 +461,7 @@ impl Holder {
         sets.iter().fold(0, |bits, set| bits << 1 | u64::from(set.has(device)))
     }
 
-    /// Everything else.
+    /// Adds to `hash` the parts of the holder's state that concern no single device.
     fn hash_without_devices(&self, hash: &mut Fingerprint) {
         if self.phase == Phase::Waiting {
             return hash.word((0, 0));

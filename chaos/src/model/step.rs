@@ -11,11 +11,11 @@ use super::state::{BLOCKS, Cell, Config, DEVICES, Op, Phase, Set, State, Version
 /// Whether a device's response is delivered immediately, delayed, or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
-    /// It is heard at once.
+    /// The holder gets the response at once.
     Heard,
-    /// It is under way: heard later, or never.
+    /// The response stays in the network, and arrives later or never.
     Late,
-    /// It is lost, or there is none. The request may arrive again and be answered again.
+    /// The response is lost, or there is none. The request may arrive again, and get another response.
     Lost,
 }
 
@@ -28,22 +28,23 @@ pub enum Action {
     ReadMap(u8),
     /// A request arrives at a device.
     Arrive(Message, Fate),
-    /// A late answer is heard.
+    /// A delayed response reaches its holder.
     Hear(Message),
     /// A holder issues a write or a discard.
     Write {
         /// The holder.
         holder: u8,
-        /// Where.
+        /// The block that is written.
         block: u8,
         /// Whether it is a discard.
         discard: bool,
     },
-    /// A holder reads from a device. Under read grants that is all of it, else others have to confirm.
+    /// A holder reads from a device. Under read grants that completes the read. Otherwise other members must confirm
+    /// it.
     Read {
         /// The holder.
         holder: u8,
-        /// Where.
+        /// The block that is read.
         block: u8,
         /// The device.
         device: u8,
@@ -52,7 +53,7 @@ pub enum Action {
     ReadAhead {
         /// The holder.
         holder: u8,
-        /// Where.
+        /// The block that is read.
         block: u8,
         /// The device.
         device: u8,
@@ -61,7 +62,7 @@ pub enum Action {
     ReadEarly {
         /// The holder.
         holder: u8,
-        /// Where.
+        /// The block that is read.
         block: u8,
         /// The members that answer.
         from: Set,
@@ -70,7 +71,7 @@ pub enum Action {
     ReadKept {
         /// The holder.
         holder: u8,
-        /// Where.
+        /// The block that is read.
         block: u8,
     },
     /// A device confirms a holder's generation.
@@ -87,7 +88,7 @@ pub enum Action {
         /// The device.
         device: u8,
     },
-    /// A read grant runs out: first for the holder, then for the device, so in one step.
+    /// A read grant expires. It does so for the holder before the device, so one step models both.
     GrantEnds {
         /// The holder.
         holder: u8,
@@ -129,9 +130,9 @@ pub enum Action {
     },
     /// Meta commits a proposal; the proposer hears of it at once, or not.
     Commit {
-        /// Which proposal.
+        /// The proposal that is committed.
         proposal: Message,
-        /// Whether it is heard.
+        /// Whether the proposer learns of the commit at once.
         heard: bool,
     },
     /// A holder learns later that its proposal was committed.
@@ -140,12 +141,12 @@ pub enum Action {
     DropTombstones {
         /// The holder.
         holder: u8,
-        /// Of which block.
+        /// The block whose tombstone is dropped.
         block: u8,
     },
-    /// A holder releases its attachment, in order.
+    /// A holder releases its attachment cleanly.
     Release(u8),
-    /// A holder hears from a device that there is a newer one.
+    /// A device tells a holder that a newer holder exists.
     Refusal {
         /// The holder.
         holder: u8,
@@ -154,31 +155,31 @@ pub enum Action {
     },
     /// A device outside the group drops its replica.
     Forget(u8),
-    /// A device puts all on disk: only where it has answered before.
+    /// A device makes its state durable. This occurs only if a disabled rule lets it respond before that.
     Flush(u8),
-    /// A device crashes and starts again: only where it has something to lose.
+    /// A device crashes and restarts. This occurs only if it has state that is not durable.
     Crash(u8),
 }
 
 /// The replication model, parameterized by the enabled rules and the search scope.
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
-    /// Which rules are obeyed.
+    /// The enabled rules.
     pub rules: Rules,
-    /// What happens at all.
+    /// The bounds and the enabled actions.
     pub scope: Scope,
 }
 
 /// Result of a transition: the new state, and any invariant that it violated.
 pub struct Step {
-    /// The state.
+    /// The state after the transition.
     pub state: State,
-    /// What was broken on the way there.
+    /// The invariant that the transition has violated, if any.
     pub broken: Option<Broken>,
 }
 
 impl Model {
-    /// What may happen. Some of it may turn out to change nothing.
+    /// Collects the actions that are possible in `state`. Some of them may change nothing.
     pub fn actions(&self, state: &State, out: &mut Vec<Action>) {
         out.clear();
         let scope = &self.scope;
@@ -379,7 +380,8 @@ impl Model {
         out.extend(sets.map(|from| Action::ReadEarly { holder: g, block, from }));
     }
 
-    /// Rule 24: whether a tombstone is on all of `I ∪ J`, and everything that is older as well.
+    /// Whether all members (`I ∪ J`) have the tombstone of `block` and all older writes, so that it may be dropped
+    /// (rule 24).
     fn may_drop(&self, state: &State, g: u8, block: u8) -> bool {
         let holder = state.holder(g);
         let newest = holder.newest[block as usize];
@@ -401,7 +403,7 @@ impl Model {
         }
     }
 
-    /// What becomes of the state; nothing if it can't happen, or changes nothing.
+    /// Returns the result of `action`, or `None` if it is impossible or changes nothing.
     pub fn step(&self, state: &State, action: Action) -> Option<Step> {
         let mut next = state.clone();
         let broken = self.apply(&mut next, action)?;
@@ -587,7 +589,7 @@ impl Model {
         }
     }
 
-    /// What a device answers to a read, if anything.
+    /// Returns the response of `device` to a read, or `None` if it does not respond.
     fn answer_read(&self, state: &mut State, g: u8, block: u8, device: u8) -> Option<Cell> {
         let rules = self.rules;
         let at = state.device(device);
@@ -604,11 +606,12 @@ impl Model {
 
     fn read(&self, state: &mut State, g: u8, block: u8, device: u8) -> Option<Option<Broken>> {
         let found = self.answer_read(state, g, block, device)?;
-        // The device that answers the read confirms it by that, too.
+        // The response to the read also counts as that device's confirmation.
         self.hold_read(state, g, block, found, Set::NONE.with(device))
     }
 
-    /// Rule 70. The content of a write-back is judged at once. From then on it is a write like any other.
+    /// Reads from several members before the holder serves (rule 70). The content of a write-back is checked at once,
+    /// and is then treated like any other write.
     fn read_early(&self, state: &mut State, g: u8, block: u8, from: Set) -> Option<Option<Broken>> {
         let answers = from.iter().map(|device| self.answer_read(state, g, block, device));
         let answers: Vec<Cell> = answers.collect::<Option<_>>()?;
@@ -626,7 +629,7 @@ impl Model {
         Some(broken)
     }
 
-    /// Rule 67.
+    /// Begins a read that is served with data that was read ahead (rule 67).
     fn read_kept(&self, state: &mut State, g: u8, block: u8) -> Option<Option<Broken>> {
         let holder = state.holder(g);
         let vouched = match self.rules.has(Rule::AheadConfirmed) {
@@ -636,7 +639,7 @@ impl Model {
         self.hold_read(state, g, block, holder.ahead[block as usize], vouched)
     }
 
-    /// A read has its answer, and waits until enough members vouch for it.
+    /// Keeps the result of a read until enough members have confirmed it.
     fn hold_read(&self, state: &mut State, g: u8, block: u8, found: Cell, vouched: Set) -> Option<Option<Broken>> {
         let rules = self.rules;
         let seen = state.watch.seen[block as usize];
@@ -673,7 +676,7 @@ impl Model {
         Some(state.settle(self.rules, g))
     }
 
-    /// Rule 18.
+    /// Lets the metadata servers commit `proposal`, if it is still valid (rule 18).
     fn commit(&self, state: &mut State, proposal: Message, heard: bool) -> Option<Option<Broken>> {
         let Message::Change {
             holder,
@@ -711,7 +714,7 @@ impl Model {
         Some(state.adopt_config(self.rules, holder, config))
     }
 
-    /// Rule 24.
+    /// Lets holder `g` ask the members to drop the tombstone of `block` (rule 24).
     fn drop_tombstones(&self, state: &mut State, g: u8, block: u8) {
         let holder = state.holder_mut(g);
         let floor = holder.newest[block as usize].version();
@@ -733,7 +736,7 @@ impl Model {
         }
     }
 
-    /// Rule 5.
+    /// Handles a device's refusal of holder `g`, which ends the attachment (rule 5).
     fn refused(&self, state: &mut State, g: u8) {
         let holder = state.holder_mut(g);
         if self.rules.has(Rule::RefusalKills) {
@@ -748,8 +751,7 @@ impl Model {
         }
     }
 
-    /// Takes messages out of the network that can have no effect any more, so that states which differ in nothing else
-    /// are one.
+    /// Removes the messages that can no longer have an effect, so that states which differ only by them count as one.
     fn forget_what_has_no_effect(&self, state: &mut State) {
         let fences = [
             Rule::RefuseWrites,

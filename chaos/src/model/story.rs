@@ -5,7 +5,7 @@ use super::promises::{Broken, device_name};
 use super::state::{Cell, Op, Phase, Set, State, Version};
 use super::step::{Action, Fate, Model};
 
-/// Tells a way from a state on, a line per step, and what it breaks.
+/// Describes the actions `way` from `start`, one line for each, and returns the violation that they cause.
 pub fn tell(model: &Model, start: &State, way: &[Action]) -> (Vec<String>, Option<Broken>) {
     let mut state = start.clone();
     let mut lines = Vec::new();
@@ -36,7 +36,7 @@ fn cell(cell: Cell) -> String {
     }
 }
 
-/// What a request asks for.
+/// Describes a request.
 fn request(message: Message) -> String {
     match message {
         Message::Seal { .. } => "seal".into(),

@@ -3,9 +3,9 @@
 
 use std::sync::{Mutex, PoisonError};
 
-/// Parts with a lock of their own.
+/// Number of shards, each of which has its own lock.
 const SHARDS: usize = 256;
-/// Places of an empty part.
+/// Initial number of slots in a shard.
 const FIRST_PLACES: usize = 64;
 
 /// Sharded hash table from the fingerprint of each visited state to that of its predecessor. Uses 16 bytes per slot,
@@ -15,13 +15,13 @@ pub struct Visited {
 }
 
 struct Shard {
-    /// Fingerprint and parent; a fingerprint of zero is a free place.
+    /// The slots, each with a fingerprint and its parent's. A fingerprint of zero marks a free slot.
     places: Vec<(u64, u64)>,
     taken: usize,
 }
 
 impl Visited {
-    /// Nothing met yet.
+    /// Creates an empty table.
     pub fn new() -> Visited {
         let shard = || {
             Mutex::new(Shard {
@@ -38,7 +38,7 @@ impl Visited {
         &self.shards[(fingerprint >> 56) as usize % SHARDS]
     }
 
-    /// Notes a state; whether it is new.
+    /// Records a state and its predecessor. Returns whether the state is new.
     pub fn insert(&self, fingerprint: u64, parent: u64) -> bool {
         let fingerprint = fingerprint.max(1);
         let mut shard = self.shard(fingerprint).lock().unwrap_or_else(PoisonError::into_inner);
@@ -48,7 +48,7 @@ impl Visited {
         shard.insert(fingerprint, parent)
     }
 
-    /// From which state it was first reached.
+    /// Returns the fingerprint of the state from which this one was first reached.
     pub fn parent(&self, fingerprint: u64) -> Option<u64> {
         let fingerprint = fingerprint.max(1);
         let shard = self.shard(fingerprint).lock().unwrap_or_else(PoisonError::into_inner);
@@ -56,17 +56,17 @@ impl Visited {
         (shard.places[place].0 == fingerprint).then(|| shard.places[place].1)
     }
 
-    /// How many there are.
+    /// Returns the number of visited states.
     pub fn len(&self) -> u64 {
         self.sum(|shard| shard.taken)
     }
 
-    /// Whether there is none.
+    /// Whether no state was visited.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Memory that they take.
+    /// Returns the memory that the table uses, in bytes.
     pub fn bytes(&self) -> u64 {
         self.sum(|shard| shard.places.len()) * 16
     }
@@ -86,7 +86,7 @@ impl Default for Visited {
 }
 
 impl Shard {
-    /// Its place, or the free one where it would go.
+    /// Returns the slot of `fingerprint`, or the free slot in which it belongs.
     fn find(&self, fingerprint: u64) -> usize {
         let mask = self.places.len() - 1;
         let mut place = fingerprint as usize & mask;

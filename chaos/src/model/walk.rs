@@ -11,13 +11,13 @@ use super::scope::{Reads, Scope};
 use super::state::{HOLDERS, Op, Phase, Set, State, WRITE_QUORUM};
 use super::step::{Action, Fate, Model};
 
-/// Steps of a walk.
+/// Number of random steps in a walk.
 const STEPS: u32 = 160;
-/// Steps to heal in: a bound on what a fair schedule takes.
+/// Maximum number of steps for healing. It exceeds what a fair schedule needs.
 const HEALING_STEPS: u32 = 400;
-/// Messages of a holder that takes over, serves, writes and reads.
+/// Room that the network must have for the messages of a holder that takes over, serves, writes and reads.
 const ROOM_TO_HEAL: usize = 26;
-/// Configuration changes of a holder that heals.
+/// Number of configuration changes that the healing holder may make.
 const CHANGES_TO_HEAL: u8 = 4;
 
 /// The widest scope. The last holder is kept for the end.
@@ -41,21 +41,21 @@ pub const WIDE: Scope = Scope {
 /// Result of one random walk: statistics and any violation.
 #[derive(Clone, Debug, Default)]
 pub struct Walk {
-    /// Steps that were made.
+    /// Number of steps that were taken.
     pub steps: u32,
-    /// Generations that were granted.
+    /// Number of generations that were granted.
     pub attachments: u8,
-    /// Configuration changes that were committed.
+    /// Number of configuration changes that were committed.
     pub changes: u8,
-    /// Some write was acknowledged.
+    /// Whether any write was acknowledged.
     pub acknowledged: bool,
-    /// There was no room for more messages in the model, so that progress was not judged.
+    /// Whether the model had no room for more messages, so that progress was not checked.
     pub crowded: bool,
-    /// What was broken, and the way there from the start.
+    /// The violation, if there is one, and the actions that lead to it from the start.
     pub broken: Option<(Broken, Vec<Action>)>,
 }
 
-/// The world that a walk with this seed goes through: half of them read under grants.
+/// Returns the model for the walk of `seed`. Half of the seeds read under grants.
 pub fn model_of(rules: Rules, seed: u64) -> Model {
     let reads = if seed.is_multiple_of(2) {
         Reads::Granted
@@ -67,7 +67,7 @@ pub fn model_of(rules: Rules, seed: u64) -> Model {
     Model { rules, scope }
 }
 
-/// The same with room for what happens at the end, to tell a walk by.
+/// Like `model_of`, with room for the healing at the end, so that the whole walk can be replayed.
 pub fn whole_model(rules: Rules, seed: u64) -> Model {
     let mut model = model_of(rules, seed);
     model.scope.holders = HOLDERS as u8;
@@ -75,7 +75,7 @@ pub fn whole_model(rules: Rules, seed: u64) -> Model {
     model
 }
 
-/// Walks.
+/// Takes the random walk of `seed`, and then checks that the group heals.
 pub fn walk(rules: Rules, seed: u64) -> Walk {
     let model = model_of(rules, seed);
     let mut rng = Rng::stream(seed, "model");
@@ -99,7 +99,7 @@ pub fn walk(rules: Rules, seed: u64) -> Walk {
         acknowledged: walker.state.watch.acknowledged.iter().any(|version| version.0 > 0),
         ..Walk::default()
     };
-    // Without room for messages the model can't tell what arrives where: then nothing is said of progress.
+    // If messages may be dropped for lack of room, a stall proves nothing, so progress is not checked.
     report.crowded = walker.state.net.is_crowded() || !walker.state.net.has_room(ROOM_TO_HEAL);
     if walker.broken.is_none() && !report.crowded {
         walker.heal(&mut rng);
@@ -116,7 +116,7 @@ struct Walker {
     broken: Option<Broken>,
 }
 
-/// How often a kind of action is drawn, to others.
+/// Returns the relative frequency of a kind of action.
 fn weight(action: Action) -> u32 {
     match action {
         Action::Arrive(_, Fate::Heard) | Action::Write { .. } | Action::Admit { .. } => 12,
@@ -132,7 +132,7 @@ fn weight(action: Action) -> u32 {
 }
 
 impl Walker {
-    /// Makes one random step. False if there is none, or something broke.
+    /// Takes one random step. Returns false if none is possible, or if it breaks a promise.
     fn wander(&mut self, rng: &mut Rng) -> bool {
         let mut actions = std::mem::take(&mut self.actions);
         self.model.actions(&self.state, &mut actions);
@@ -150,7 +150,7 @@ impl Walker {
         moved && self.broken.is_none()
     }
 
-    /// Does that, if it changes something.
+    /// Performs `action`. Returns false if it is impossible or changes nothing.
     fn act(&mut self, action: Action) -> bool {
         let Some(step) = self.model.step(&self.state, action) else {
             return false;
@@ -161,8 +161,8 @@ impl Walker {
         true
     }
 
-    /// One member of three is dead from now on, and all else is well. Whoever serves must go on; else a new holder must
-    /// come to serve.
+    /// Checks progress with one of three members dead, and no other fault. A serving holder must continue, and
+    /// otherwise a new holder must be able to serve.
     fn heal(&mut self, rng: &mut Rng) {
         let insync = self.state.meta.config.insync;
         let dead = if insync.len() > WRITE_QUORUM {
@@ -183,7 +183,8 @@ impl Walker {
         }
     }
 
-    /// A holder that serves completes what it has under way, and a read of each block; it needs nobody else for that.
+    /// Checks that the serving holder `g` completes its operations and a read of each block, with only the `alive`
+    /// devices.
     fn goes_on(&mut self, g: u8, alive: Set) {
         self.exchange(g, alive);
         self.confirm(g, alive);
@@ -235,7 +236,7 @@ impl Walker {
         self.read_all(g, alive);
     }
 
-    /// What a holder does about members that are missing, one thing at a time.
+    /// Takes the next step of holder `g` to deal with missing members.
     fn repair_membership(&mut self, g: u8, alive: Set) -> bool {
         let proposal = self.state.net.iter().find(|m| m.end() == End::Meta && m.holder() == g);
         if let Some(proposal) = proposal {
@@ -280,7 +281,7 @@ impl Walker {
         }
     }
 
-    /// All requests of the holder to devices that are alive arrive, and are answered.
+    /// Delivers all requests of holder `g` to the `alive` devices, and their responses.
     fn exchange(&mut self, g: u8, alive: Set) {
         for _ in 0..HEALING_STEPS {
             let requests: Vec<Message> = self.state.net.iter().filter(|message| message.holder() == g).collect();
@@ -295,7 +296,7 @@ impl Walker {
         }
     }
 
-    /// It is a request that is not answered.
+    /// Whether `message` is a request that has no response.
     fn is_silent(&self, message: Message) -> bool {
         matches!(message, Message::Drop { .. })
     }

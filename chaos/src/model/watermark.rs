@@ -12,9 +12,9 @@ const STEPS: usize = 60;
 /// Version of a write: its generation and its sequence number.
 type Version = (u32, u32);
 
-/// Never written.
+/// The version of a block that was never written.
 const NOTHING: Version = (0, 0);
-/// What flattening copies into a hole.
+/// The version of a block that flattening has copied into a hole.
 const OF_ORIGIN: Version = (0, 1);
 
 /// A watermark rule that the model can disable.
@@ -51,7 +51,7 @@ pub const RULES: &[(Rule, &str, &str)] = &[
 enum Role {
     InSync,
     Out,
-    /// So many blocks are compared.
+    /// The member is joining, and this many blocks have been compared.
     Joining(usize),
 }
 

@@ -25,7 +25,7 @@ use cairn_chaos::model::{canary, story, walk};
 use clap::Args;
 use serde_json::json;
 
-/// What is searched, and how far.
+/// Arguments of `chaos model`.
 #[derive(Args)]
 pub(crate) struct ModelArgs {
     /// Steps from the start at the most; without it a scope is searched until it has no state left

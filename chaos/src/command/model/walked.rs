@@ -17,7 +17,7 @@ type Search<R> = fn(Range<u64>, Option<R>) -> Option<(u64, String)>;
 
 /// A model that is explored only by random walks. `R` is the type of its rules.
 pub(super) struct Walked<R: 'static> {
-    /// Its name for `--scope`.
+    /// The model's name for `--scope`.
     pub(super) scope: &'static str,
     rules: &'static [(R, &'static str, &'static str)],
     search: Search<R>,

@@ -25,7 +25,7 @@ const WRITER: u8 = 1;
 const READER: u8 = 2;
 /// A volume of the other guests. It gets snapshots too, and the ledger checks its head.
 const LEDGER_VOLUME: &str = "a";
-/// Snapshots of the database that outlast a round.
+/// Maximum number of snapshots of the database that outlast a round.
 const KEPT_MAX: usize = 4;
 /// Number of rounds between two boots of a snapshot. One is also booted at the end.
 const ROUNDS_PER_BOOT: usize = 6;
@@ -188,7 +188,7 @@ fn create_while_killing(run: &mut Run, name: &str, victim: Part) -> Result<bool,
     }
 }
 
-/// The first bytes of a volume or snapshot, a multiple of [`READ_BYTES`].
+/// Reads the first `bytes` of a volume or snapshot, which must be a multiple of [`READ_BYTES`].
 pub(super) fn read(run: &Run, export: u8, disk: &str, bytes: u64) -> Result<Vec<u8>, Failure> {
     let failed = |error| Failure::new(FailureKind::GuestError, format!("{disk} can't be read: {error}"));
     let mut connection = Connection::open(&run.cluster.socket(export), disk).map_err(failed)?;

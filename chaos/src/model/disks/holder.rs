@@ -18,7 +18,7 @@ pub(super) enum Cause {
     NewerReplica,
 }
 
-/// Why the holder writes.
+/// The reason for which the holder writes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     Guest,

@@ -4,11 +4,11 @@ use super::search::{CORRUPTION, POWER_CUTS, REVERT, SPARE, Scope, TWO_WRITES};
 
 /// Description of a rule.
 pub struct About {
-    /// The switch.
+    /// The rule that is described.
     pub rule: Rule,
-    /// Its name for `chaos model --without`.
+    /// The rule's name for `chaos model --without`.
     pub name: &'static str,
-    /// A scope in which a promise is broken without it.
+    /// A scope in which a promise is broken without the rule.
     pub scope: Scope,
     /// The harm that follows if the rule is omitted.
     pub left_out: &'static str,

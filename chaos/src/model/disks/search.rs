@@ -10,19 +10,19 @@ use super::rules::Rule;
 use super::world::{Power, Step, World};
 use crate::model::visited::Visited;
 
-/// Steps of a random walk.
+/// Number of steps in a random walk.
 const WALK_STEPS: usize = 120;
 
 /// The bounds of a search. Holders, crashes, power cuts and changes of members are not bounded.
 #[derive(Clone, Copy, Debug)]
 pub struct Scope {
-    /// Its name in reports.
+    /// The scope's name in reports.
     pub name: &'static str,
-    /// Writes, including write-backs. At most four, so that a set of versions fits into a byte.
+    /// Number of writes, including write-backs. At most four, so that a set of versions fits into a byte.
     pub writes: u8,
-    /// Corruptions of the block, or of a record page.
+    /// Number of corruptions of the block, or of a record page.
     pub corruptions: u8,
-    /// Returns of the disk to an earlier state.
+    /// Number of returns of the disk to an earlier state.
     pub reverts: u8,
     /// The faulty device starts without a replica.
     pub starts_as_spare: bool,

@@ -14,13 +14,13 @@ use super::vms::{VMS_MAX, Vm, vm_of};
 use super::world::World;
 
 pub(super) struct Device {
-    /// `Resumed` once the kernel has the device.
+    /// The device's plug policy. It becomes `Resumed` once the kernel has the device.
     pub(super) plug: PlugPolicy,
     /// The first device of its VM, if that VM can be migrated.
     family: Option<usize>,
-    /// The target of its migration.
+    /// The target of the device's migration, if one has begun.
     target: Option<usize>,
-    /// Its VM has gone to the target.
+    /// Whether the device's VM has moved to the target.
     is_stopped: bool,
 }
 

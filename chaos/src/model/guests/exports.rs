@@ -15,7 +15,7 @@ use super::Rule;
 use super::vms::{Connection, Request, name_of, vm_of};
 use super::world::World;
 
-/// Steps in which an export must come to rest.
+/// Maximum number of steps in which an export must become idle.
 const SETTLE_STEPS_MAX: usize = 500;
 
 /// State of one modelled export process, from its start to its exit.
@@ -178,7 +178,7 @@ impl World {
         }
     }
 
-    /// An operation reaches the devices. They refuse an old generation.
+    /// Lets one operation reach the devices, which refuse an old generation.
     pub(super) fn land(&mut self, export: usize, pick: usize) {
         let state = &self.exports[export];
         if state.running.is_empty() {
@@ -356,7 +356,7 @@ impl World {
         }
     }
 
-    /// The export does all that it can.
+    /// Runs an export until it is idle.
     pub(super) fn settle(&mut self, export: usize) {
         self.tick(export);
         for _ in 0..SETTLE_STEPS_MAX {
@@ -441,7 +441,7 @@ impl World {
         self.handle_command(export);
     }
 
-    /// Like the core, does all effects before the driver's part.
+    /// Carries out the outputs of an export's gate. As in the core, all effects come before the driver's actions.
     fn handle_command(&mut self, export: usize) {
         let mut actions = Vec::new();
         while let Some(effect) = self.exports[export].gate.poll_effect() {

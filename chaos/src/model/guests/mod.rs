@@ -25,7 +25,7 @@ use cairn_testkit::rng::Rng;
 
 use self::world::{Act, Protocol, World};
 
-/// Steps of one walk.
+/// Number of steps in one walk.
 const STEPS: usize = 150;
 const PORTS: [Protocol; 5] = [
     Protocol::SharedTcp,
@@ -86,9 +86,9 @@ rules! {
 /// A random walk that led to a violation.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Its seed.
+    /// The seed of the walk.
     pub seed: u64,
-    /// What happened, without the steps that the harm does not need. The last line is the harm.
+    /// The steps that are needed for the violation. The last line describes the violation.
     pub story: Vec<String>,
 }
 

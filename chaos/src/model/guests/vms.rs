@@ -18,14 +18,14 @@ const ATTEMPTS_MAX: usize = 5;
 pub(super) struct Vm {
     pub(super) export: usize,
     pub(super) device: Option<Device>,
-    /// It only reads.
+    /// Whether the guest is a tool, which only reads.
     pub(super) is_tool: bool,
     pub(super) is_dead: bool,
-    /// An error would be right.
+    /// Whether the guest may rightly get an error.
     pub(super) is_excused: bool,
-    /// It reads beside another guest, so it depends on the export's attachment.
+    /// Whether the guest reads beside another one, and so depends on the export's attachment.
     pub(super) is_reader: bool,
-    /// Where its vhost-user ring stands.
+    /// The position of the guest's vhost-user ring.
     pub(super) ring_index: u16,
     pub(super) memory: Option<usize>,
     pub(super) open: Option<Request>,
@@ -49,9 +49,9 @@ pub(super) struct Vm {
 /// A mounted file system's cached view of the disk, used to detect writes based on stale state.
 #[derive(Default)]
 pub(super) struct Memory {
-    /// Somebody else has written since.
+    /// Whether another guest has written since this view was cached.
     pub(super) is_outdated: bool,
-    /// The number of its last write that has landed.
+    /// The number of the last write from this memory that has reached the disk.
     landed: u32,
 }
 
@@ -133,7 +133,7 @@ impl World {
         self.say(format_args!("G{vm} sends {kind} {number} over connection {connection}"));
     }
 
-    /// Lets the open request of a guest come to its end.
+    /// Runs the model until the open request of `vm` has ended.
     pub(super) fn finish(&mut self, vm: usize) {
         // Each attempt takes a second.
         let waits = if self.is_vhost {
@@ -151,7 +151,7 @@ impl World {
         self.harm.get_or_insert(format!("STALL: G{vm} gets no answer"));
     }
 
-    /// What a dead host has sent over TCP may still arrive.
+    /// Kills a VM. What it has sent over TCP may still arrive.
     pub(super) fn kill_vm(&mut self, vm: usize) {
         self.say(format_args!("G{vm} is killed"));
         (self.vms[vm].is_dead, self.vms[vm].open) = (true, None);
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// The old connection stays open at its export.
+    /// Moves a guest to another export. Its old connection stays open at the old export.
     pub(super) fn change_path(&mut self, vm: usize, export: usize) {
         self.say(format_args!("G{vm} gives up its connection, and turns to E{export}"));
         (self.vms[vm].export, self.vms[vm].connection) = (export, None);
@@ -229,14 +229,14 @@ impl World {
         self.finish(target);
     }
 
-    /// A guest has got the disk, or has written to it.
+    /// Allows errors for all guests except `vm`, which has got the disk or has written to it.
     pub(super) fn excuse_all_but(&mut self, vm: usize) {
         for (other, guest) in self.vms.iter_mut().enumerate() {
             guest.is_excused |= other != vm;
         }
     }
 
-    /// A request has reached the disk, or has failed.
+    /// Completes a request that has reached the disk, or has failed.
     pub(super) fn answer(&mut self, request: Request, is_done: bool) {
         self.connections[request.connection].in_flight -= 1;
         let vm = self.connections[request.connection].vm;

@@ -18,9 +18,9 @@ enum Kind {
     StartVm,
     /// A guest sends its next request.
     Send,
-    /// The same, and its export does all that follows.
+    /// A guest sends its next request, and its export does all that follows.
     Work,
-    /// The same while meta is silent.
+    /// Like `Work`, while the metadata servers do not respond.
     WorkAlone,
     KillVm,
     Unplug,
@@ -107,7 +107,7 @@ pub(super) struct World {
     pub(super) is_block: bool,
     pub(super) without: Option<Rule>,
     pub(super) now: Time,
-    /// Meta's state.
+    /// The volume's guest record in the metadata.
     pub(super) record: Guests,
     pub(super) generation: Generation,
     pub(super) holder: Option<ClientId>,
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// The story, if the steps do harm or leave a request without an answer.
+    /// Takes the steps `acts`. Returns their description, if they do harm or leave a request without a response.
     pub(super) fn play(mut self, acts: &[Act]) -> Option<Vec<String>> {
         for act in acts {
             if self.harm.is_none() {
@@ -217,7 +217,7 @@ impl World {
         self.without == Some(rule)
     }
 
-    /// Without a rule that is there for safety, only damage counts.
+    /// Whether a needless error counts as harm. If the disabled rule is one for safety, only damage counts.
     pub(super) fn minds_errors(&self) -> bool {
         use Rule::{First, Goodbye, Heir, Lasts, Living, Probe, Reads};
         matches!(

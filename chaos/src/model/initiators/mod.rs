@@ -14,7 +14,7 @@ use cairn_testkit::rng::Rng;
 use self::meta::Meta;
 use self::world::{Act, World};
 
-/// Steps of one walk.
+/// Number of steps in one walk.
 const STEPS: usize = 150;
 
 /// A rule for remote hosts that the model can disable.

@@ -117,7 +117,7 @@ impl Checker {
         }
     }
 
-    /// Rule MR12.
+    /// Checks the tickets of the mirror on `side` (rule MR12).
     fn check_tickets(&mut self, side: Side, mirror: &Mirror) -> Verdict {
         self.sites[side].tickets.extend(mirror.ticket.map(|it| it.id));
         let known = self.sites[side].mirror.as_ref().and_then(|it| Some(it.offer?.ticket));
@@ -183,7 +183,7 @@ impl Checker {
         require(!is_promoted || previous == self.latest, "a switchover has lost writes")
     }
 
-    /// Rule MR3.
+    /// Checks that the two sides keep a common point (rule MR3).
     fn check_common_point(&mut self, clusters: &[Cluster; 2]) -> Verdict {
         let had_common_point = std::mem::take(&mut self.has_common_point);
         let Some((one, other)) = clusters[0].mirror().zip(clusters[1].mirror()) else {

@@ -26,7 +26,7 @@ use super::world::{LateRequest, Side, World};
 struct ModelSite<'a> {
     world: &'a RefCell<World>,
     side: Side,
-    /// Identifies the client.
+    /// The number that identifies the round's client.
     number: u64,
     attachment: Cell<Option<(VolumeId, Generation)>>,
     /// The ticket that was open at the round's claim.

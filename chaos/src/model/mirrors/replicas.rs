@@ -17,7 +17,7 @@ pub(super) type Image = Vec<u8>;
 
 #[derive(Default)]
 pub(super) struct Replicas {
-    /// In the order of their versions.
+    /// All writes to the volume, in the order of their versions.
     writes: Vec<BlockWrite>,
     /// The only generation whose writes the devices accept.
     pub(super) sealed: Generation,

@@ -9,9 +9,9 @@ struct Holder<'a> {
     world: &'a mut World,
     attachment: Attachment,
     client: usize,
-    /// The metadata servers that it calls.
+    /// The index of the metadata cluster that the holder calls.
     cluster: usize,
-    /// The group that it works on.
+    /// The index of the group that the holder works on.
     index: usize,
     has_ended: bool,
 }
@@ -72,7 +72,8 @@ impl Holder<'_> {
         (to & self.group().config.members()).filter(|device| request(self, device).is_some())
     }
 
-    /// What every request begins with: both sides learn the higher incarnation, and the device checks the generation.
+    /// Does the first part of every request: both sides learn the higher incarnation, and the device checks the
+    /// generation.
     fn seal(&mut self, device: usize) -> Option<()> {
         let world = &mut *self.world;
         let attachment = &self.attachment;

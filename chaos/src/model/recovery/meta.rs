@@ -32,7 +32,8 @@ impl State {
 }
 
 impl World {
-    /// Somebody who knows of an incarnation calls a cluster. A cluster that hears of a higher one stops.
+    /// Calls a cluster on behalf of a process that knows the incarnation `shown`. A cluster that hears of a higher one
+    /// stops.
     pub(super) fn call(&mut self, cluster: usize, shown: Incarnation) -> Option<&mut State> {
         let stops = self.obeys(Rule::Incarnation);
         let cluster = Some(&mut self.clusters[cluster]).filter(|cluster| !cluster.is_off)?;

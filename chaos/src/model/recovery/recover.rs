@@ -7,7 +7,7 @@ use super::world::{
     World,
 };
 
-/// How far a recovery raises ids, generations, epochs and revisions.
+/// The amount by which a recovery raises ids, generations, epochs and revisions.
 const LEAP: u64 = 1000;
 /// The number that each incarnation draws for its generations. A later one may draw less.
 const DRAWN: [u64; CLUSTERS_MAX + 1] = [0, 0, 700, 300, 500];
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// Meta hears what a device holds of a volume. `from` is empty for the report of a holder.
+    /// Records a report of what a device holds of a volume. `from` is empty for the report of a holder.
     pub(super) fn note_found(&mut self, cluster: usize, from: Devices, id: VolumeId, held: &Held) {
         let state = &mut self.clusters[cluster].state;
         if state.is_deleted(id) {
@@ -148,7 +148,7 @@ impl World {
         }
     }
 
-    /// A report comes when the volume is served again.
+    /// Handles a report that arrives after the volume is served again.
     fn note_late(&self, cluster: usize, volume: &mut Volume, from: Devices, held: &Held) {
         if held.sealed >= volume.next_generation && self.obeys(Rule::LateSeals) {
             volume.next_generation = self.generation_after(cluster, held.sealed);
@@ -267,7 +267,7 @@ impl World {
         config.is_sealed_by(shown) && !is_outdated && (!needs_all || shown.covers(config.in_sync | config.rescue))
     }
 
-    /// The volume as it is served from now on. Returns `None` if too little of it was found.
+    /// Returns the record with which a recovered volume is served, or `None` if too little of it was found.
     fn restore(
         &mut self,
         cluster: usize,

@@ -13,17 +13,17 @@ macro_rules! rules {
             /// Every rule.
             pub const ALL: &[Rule] = &[$(Rule::$rule,)*];
 
-            /// Its name for `chaos model --without`.
+            /// Returns the rule's name for `chaos model --without`.
             pub fn name(self) -> &'static str {
                 match self { $(Rule::$rule => concat!("recover-", $name),)* }
             }
 
-            /// The rule in one sentence.
+            /// Returns the rule in one sentence.
             pub fn says(self) -> &'static str {
                 match self { $(Rule::$rule => $says,)* }
             }
 
-            /// The story that needs it.
+            /// Returns the steps that break a promise if the rule is disabled.
             pub fn story(self) -> Vec<Step> {
                 Step::parse_all(match self { $(Rule::$rule => $story,)* })
             }

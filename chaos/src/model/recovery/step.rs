@@ -21,7 +21,7 @@ macro_rules! verbs {
 verbs! {
     /// Makes a volume with one group for each set of devices.
     Create = "create",
-    /// The same; the volume may go on with a single copy.
+    /// Like `create`, for a volume that may continue with a single copy.
     CreateSingle = "create-single",
     Grow = "grow",
     Delete = "delete",
@@ -83,9 +83,9 @@ verbs! {
     Raft = "raft",
     /// `cairn meta recover finish`; after the recovery `cairn volume adopt`.
     Finish = "finish",
-    /// The same with `--lost` for all missing devices.
+    /// Like `finish`, with `--lost` for all missing devices.
     GiveUp = "give-up",
-    /// The same with `--accept-loss`, too.
+    /// Like `give-up`, with `--accept-loss` too.
     AcceptLoss = "accept-loss",
     /// Nodes get new credentials.
     Enrol = "enrol",
@@ -176,7 +176,7 @@ impl World {
         self.verdict()
     }
 
-    /// Returns `None` if the step was not possible to its end.
+    /// Executes `step`. Returns `None` if it could not be completed.
     pub(super) fn take(&mut self, step: Step) -> Option<()> {
         let Step {
             client,

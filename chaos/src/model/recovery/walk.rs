@@ -10,7 +10,7 @@ use super::rules::Rule;
 use super::step::{Step, VERBS};
 use super::world::{CLIENTS, CLUSTERS_MAX, DEVICES, Devices, VOLUMES_MAX};
 
-/// Changes of one walk at the most.
+/// Maximum number of random changes to the story of one walk.
 const CHANGES_MAX: u64 = 24;
 
 /// Takes one walk for each seed. Returns the first seed that breaks a promise, with its story made short.
@@ -60,7 +60,7 @@ fn vary(rng: &mut Rng, mut step: Step) -> Step {
     step
 }
 
-/// Leaves out each step without which the story still ends badly.
+/// Removes each step without which the story still breaks a promise.
 fn shorten(mut story: Vec<Step>, without: Option<Rule>) -> Vec<Step> {
     loop {
         let mut shorter = (0..story.len()).map(|at| [&story[..at], &story[at + 1..]].concat());

@@ -11,7 +11,7 @@ pub(super) const DEVICES: usize = 6;
 pub(super) const CLIENTS: usize = 2;
 pub(super) const VOLUMES_MAX: usize = 3;
 pub(super) const CLUSTERS_MAX: usize = 4;
-/// `W`.
+/// Number of members that must store each write (`W`).
 pub(super) const WRITE_QUORUM: usize = 2;
 
 pub(super) type Incarnation = u64;
@@ -135,7 +135,7 @@ pub(super) struct Descriptor {
     pub(super) volume: usize,
     pub(super) name: u64,
     pub(super) size: u64,
-    /// Drawn by the first holder.
+    /// The volume's encryption key, which its first holder draws.
     pub(super) key: Option<usize>,
     pub(super) groups: usize,
     pub(super) copies: usize,
@@ -302,12 +302,12 @@ pub(super) struct World {
     pub(super) backup: Option<State>,
     pub(super) attachments: usize,
     pub(super) onlooker: Onlooker,
-    /// The story so far, if somebody wants to read it.
+    /// The description of the steps so far, if one was requested.
     pub(super) lines: Option<Vec<String>>,
 }
 
 impl World {
-    /// A cluster that was just founded.
+    /// Creates a world with a new cluster.
     pub(super) fn new(without: Option<Rule>) -> World {
         let mut created = Cluster::default();
         (created.incarnation, created.state.principals) = (1, Devices::ALL);

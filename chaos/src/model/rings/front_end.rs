@@ -8,11 +8,11 @@ use cairn_export::vhost::protocol::{
     Device, HEADER_BYTES, Header, Memory, MemoryFault, Message, ProtocolViolation, Window,
 };
 
-/// Rings of the disk.
+/// Number of rings of the disk.
 pub const RINGS: usize = 2;
-/// Descriptors of each ring.
+/// Number of descriptors in each ring.
 pub const RING_SIZE: u16 = 8;
-/// Bytes of the marks for them.
+/// Size in bytes of the in-flight marks of all rings.
 pub const MARKS_BYTES: usize = 64 + RINGS * 192;
 /// The feature that asks for notifications by index.
 pub const EVENT_IDX: u64 = 1 << 29;
@@ -38,7 +38,7 @@ pub struct Places {
     pub used: u64,
 }
 
-/// The places of this ring.
+/// Returns the addresses of the parts of `ring`.
 pub fn places(ring: usize) -> Places {
     let start = ring as u64 * 256;
     Places {
@@ -49,7 +49,7 @@ pub fn places(ring: usize) -> Places {
 }
 
 impl Ram {
-    /// So many zeroes.
+    /// Creates `bytes` bytes of zeroed memory.
     pub fn new(bytes: usize) -> Ram {
         Ram(Rc::new(RefCell::new(vec![0; bytes])))
     }
@@ -83,7 +83,7 @@ impl Memory for Ram {
     }
 }
 
-/// A message whose payload is these numbers.
+/// Encodes a vhost-user message with `payload`.
 pub fn frame(request: u32, payload: &[u64]) -> Vec<u8> {
     let header = [request, 1, payload.len() as u32 * 8].map(u32::to_le_bytes).concat();
     header
@@ -92,7 +92,7 @@ pub fn frame(request: u32, payload: &[u64]) -> Vec<u8> {
         .collect()
 }
 
-/// `GET_VRING_BASE`.
+/// Encodes `GET_VRING_BASE`, which stops `ring`.
 pub fn stop(ring: usize) -> Vec<u8> {
     frame(11, &[ring as u64])
 }
@@ -102,7 +102,7 @@ pub fn region(request: u32, memory_bytes: usize) -> Vec<u8> {
     frame(request, &[0, 0, memory_bytes as u64, HOST_ADDRESS, 0])
 }
 
-/// `SET_FEATURES`.
+/// Encodes `SET_FEATURES`.
 pub fn features(features: u64) -> Vec<u8> {
     frame(2, &[features])
 }

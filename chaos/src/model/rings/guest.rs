@@ -9,13 +9,13 @@ use cairn_testkit::rng::Rng;
 use super::front_end::{RING_SIZE, RINGS, Ram, places};
 
 const PAGE_BYTES: usize = 4096;
-/// Requests of one ring at a time. Each has two descriptors, and a page of its own.
+/// Maximum number of requests in one ring. Each has two descriptors, and a page of its own.
 const SLOTS: usize = RING_SIZE as usize / 2;
 pub(super) const MEMORY_BYTES: usize = PAGE_BYTES * (1 + RINGS * SLOTS);
 const SECTOR_BYTES: u64 = 512;
 const HEADER_BYTES: u64 = 16;
 
-/// What a sector holds. Each request has a sector of its own; odd ones are written.
+/// Returns the content of `sector`. Each request has a sector of its own, and the odd ones are written.
 pub(super) fn content(sector: u64) -> Vec<u8> {
     sector.to_le_bytes().repeat(SECTOR_BYTES as usize / 8)
 }
@@ -45,7 +45,7 @@ pub(super) struct Guest {
 }
 
 impl Guest {
-    /// A guest whose rings stand at this index.
+    /// Creates a guest whose rings start at `index`.
     pub(super) fn new(has_events: bool, index: u16) -> Guest {
         let mut guest = Guest {
             memory: Ram::new(MEMORY_BYTES),
@@ -123,7 +123,7 @@ impl Guest {
         state.is_kicked |= kicks;
     }
 
-    /// Takes the answers of a ring, if an interrupt says so.
+    /// Consumes the completions of `ring`, if it has raised an interrupt.
     pub(super) fn reap(&mut self, ring: usize) {
         if !std::mem::take(&mut self.rings[ring].is_interrupted) {
             return;
@@ -183,7 +183,7 @@ pub(super) fn available_event(ring: usize) -> u64 {
     places(ring).used + 4 + 8 * u64::from(RING_SIZE)
 }
 
-/// One entry of a table of descriptors.
+/// Encodes one entry of a descriptor table.
 pub fn descriptor(address: u64, bytes: u64, flags: u16, next: u16) -> [u8; 16] {
     (u128::from(address) | u128::from(bytes) << 64 | u128::from(flags) << 96 | u128::from(next) << 112).to_le_bytes()
 }

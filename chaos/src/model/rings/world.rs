@@ -13,9 +13,9 @@ use super::Rule;
 use super::front_end::{self, EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RING_SIZE, RINGS, Ram, places};
 use super::guest::{Guest, MEMORY_BYTES, available_event, content};
 
-/// Steps of one walk.
+/// Number of steps in one walk.
 const STEPS: usize = 400;
-/// Turns in which an export must come to rest.
+/// Maximum number of turns in which an export must become idle.
 const TURNS_MAX: usize = 200;
 
 /// State that is involved in every shared memory access of the export: the concurrently running guest, and the
@@ -23,7 +23,7 @@ const TURNS_MAX: usize = 200;
 struct Machine {
     guest: RefCell<Guest>,
     rng: RefCell<Rng>,
-    /// The export dies after so many more accesses.
+    /// Number of memory accesses after which the export dies.
     accesses_left: Cell<u64>,
     without: Option<Rule>,
 }

@@ -39,7 +39,7 @@ impl Device {
         self.layer_of(view).map_or([HOLE; BLOCKS], |layer| self.pages[&layer])
     }
 
-    /// What lists and copies see: inherited blocks count as never written (V13).
+    /// Returns the blocks of `view` as lists and copies see them: inherited blocks count as never written (V13).
     pub(super) fn born(&self, view: Layer) -> Page {
         self.shown(view).map(|version| {
             if version > self.table.floor(view) {

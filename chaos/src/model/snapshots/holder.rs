@@ -12,7 +12,7 @@ use super::world::{DEVICES, QUORUM, Role, World};
 pub(super) struct Message {
     stamp: Stamp,
     view: Layer,
-    /// The blocks that it changes. A copy of several holes is production's `CopyHole`.
+    /// The blocks that the message changes. A copy of several holes is production's `CopyHole`.
     blocks: Vec<usize>,
     body: Body,
 }
@@ -36,20 +36,20 @@ enum Body {
 #[derive(Default)]
 pub(super) struct Member {
     pub(super) is_connected: bool,
-    /// Sent, and not read yet.
+    /// The messages that the holder has sent, and the device has not read yet.
     pub(super) sent: VecDeque<Message>,
-    /// Fetched, and not written yet.
+    /// The copies that the device has fetched, and not written yet.
     pub(super) fetched: VecDeque<Message>,
     /// The dirty map: view and block.
     lacks: BTreeSet<(Layer, usize)>,
     /// The views from this one on are still to be compared.
     cursor: Option<Layer>,
-    /// Whether it has listed no hole in the oldest view.
+    /// Whether the member has listed no hole in the oldest view.
     pub(super) is_flat: bool,
 }
 
 impl Member {
-    /// What it lacks, or is just being sent.
+    /// Iterates over the blocks that the member lacks, or that are in flight to it.
     fn missing(&self) -> impl Iterator<Item = (Layer, usize)> + '_ {
         let open = self.sent.iter().chain(&self.fetched);
         let open = open.flat_map(|message| message.blocks.iter().map(|block| (message.view, *block)));
@@ -68,7 +68,7 @@ pub(super) struct Attempt {
     pub(super) number: Layer,
     pub(super) cut: Version,
     pub(super) is_ready: bool,
-    /// For the onlooker: what a read could have returned at the cut.
+    /// For the checker: the versions that a read could have returned at the cut.
     pub(super) allowed: Allowed,
 }
 
@@ -77,16 +77,16 @@ pub(super) struct Holder {
     pub(super) stamp: Stamp,
     /// Meta's table, as far as the holder has heard.
     pub(super) known: Table,
-    /// That table with the view of `attempt`.
+    /// The known table, with the view of `attempt` added.
     pub(super) table: Table,
     pub(super) attempt: Option<Attempt>,
     pub(super) members: [Member; DEVICES],
     written: Version,
-    /// For each block the write that is not acknowledged, and who has it.
+    /// For each block, the unacknowledged write and the devices that have it.
     pub(super) writes: BTreeMap<usize, (Version, BTreeSet<usize>)>,
     /// By view and block: true if it is lost, false if it was written anew.
     pub(super) lost: BTreeMap<(Layer, usize), bool>,
-    /// From the proposal to close spans until the holder has the outcome.
+    /// Whether the holder has proposed to close spans, and does not know the outcome yet.
     pub(super) closes_spans: bool,
 }
 

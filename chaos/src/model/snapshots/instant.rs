@@ -24,7 +24,7 @@ enum Phase {
 struct Volume {
     phase: Phase,
     is_released: bool,
-    /// The leader takes all of its last generation.
+    /// Whether the leader cuts this volume at the end of its last generation, without its holder.
     is_taken_whole: bool,
 }
 
@@ -74,7 +74,7 @@ impl State {
         self.goes_on && self.volumes.iter().all(is_ready) && !lacked.is_sorted()
     }
 
-    /// All that can happen to one volume.
+    /// Returns all possible steps of the volume `at`.
     fn steps(&self, at: usize, without: Option<Rule>) -> Vec<(&'static str, State)> {
         let mut steps = Vec::new();
         let mut step = |verb, is_possible: bool, change: &dyn Fn(&mut State)| {

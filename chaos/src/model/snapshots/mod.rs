@@ -21,9 +21,9 @@ use cairn_testkit::rng::Rng;
 use self::rules::{RULES, Rule};
 use self::world::{Act, World};
 
-/// A walk joins at most so many stories.
+/// Maximum number of stories that one walk combines.
 const STORIES_MAX: u64 = 4;
-/// A walk changes its stories in at most so many places.
+/// Maximum number of random changes to the stories of one walk.
 const CHANGES_MAX: u64 = 40;
 
 /// A scenario that violates an invariant of the snapshot model.
@@ -31,7 +31,7 @@ const CHANGES_MAX: u64 = 40;
 pub struct Found {
     /// The acts, in the words of [`rules`].
     pub story: String,
-    /// What is wrong in the end.
+    /// The violation at the end of the story.
     pub harm: String,
 }
 

@@ -3,13 +3,13 @@
 
 /// Description of a snapshot rule, with the scenario that shows why it is needed.
 pub struct About {
-    /// The switch.
+    /// The rule that is described.
     pub rule: Rule,
-    /// Its name for `chaos model --without`.
+    /// The rule's name for `chaos model --without`.
     pub name: &'static str,
-    /// What happens without it.
+    /// The harm that follows if the rule is omitted.
     pub left_out: &'static str,
-    /// Empty where the search of `instant` finds the story.
+    /// The acts that show this harm. Empty if the search in `instant` finds them.
     pub(super) story: &'static str,
 }
 

@@ -133,12 +133,12 @@ pub(super) struct World {
     is_settled: bool,
     pub(super) is_told: bool,
     pub(super) has_origin: bool,
-    /// Snapshots on their way to meta.
+    /// The snapshot attempts that are in flight to the metadata servers.
     pub(super) proposals: VecDeque<Attempt>,
     /// The table revision of a proposal to close spans.
     pub(super) spans_proposed: Option<u32>,
     pub(super) devices: [Device; DEVICES],
-    /// What connections that have ended left unread.
+    /// For each device, the unread messages of connections that have ended.
     pub(super) late: [VecDeque<Message>; DEVICES],
     /// Whether `holder` still runs.
     is_held: bool,

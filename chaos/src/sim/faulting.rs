@@ -78,6 +78,8 @@ pub(super) enum Strike {
     Upgrade,
     /// The operator changes the number of replicas of a volume.
     ChangeReplicas,
+    /// A device is lost shortly after such a request, if each group can bear that.
+    LoseDuringChange,
     /// The operator looks at the faulty disk.
     TendBadDisk,
     /// The next step of an outage.
@@ -214,6 +216,7 @@ impl World {
             Strike::Twin => self.start_twin()?,
             Strike::Upgrade => self.install_next()?,
             Strike::ChangeReplicas => self.change_replicas()?,
+            Strike::LoseDuringChange => self.lose_during_change()?,
         }
         Ok(())
     }

@@ -32,6 +32,8 @@ const FINISH_BOUND: Duration = Duration::from_secs(480);
 const REQUEST_LIFETIME: Duration = Duration::from_secs(10);
 /// Time within which a lock follows a request, in a seed with locks (rule RC7).
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Time within which the loss of a device may follow a request, in a seed that loses devices.
+const LOSS_DELAY_MAX: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_secs(1);
 
 /// The changes of redundancy that the operator of one simulation has requested.
@@ -136,7 +138,22 @@ impl World {
             return Ok(());
         }
         *self.faulting.counts.entry("set-replicas").or_default() += 1;
+        if self.options.loss && self.changes.rng.permille(500) {
+            let delay = self.changes.rng.span(Duration::ZERO, LOSS_DELAY_MAX);
+            self.later(delay, Strike::LoseDuringChange);
+        }
         self.request_redundancy(volume, target)
+    }
+
+    /// Tries to lose a device. Random losses rarely hit a change, because a group can seldom bear one then.
+    pub(super) fn lose_during_change(&mut self) -> Result<(), Violation> {
+        let kinds = [FaultKind::Wiped, FaultKind::Replaced, FaultKind::NodeLost];
+        let kind = *self.changes.rng.pick(&kinds);
+        if self.must_wait(kind) || self.recoveries.is_calm {
+            Ok(())
+        } else {
+            self.inject(kind)
+        }
     }
 
     fn request_redundancy(&mut self, volume: usize, target: Redundancy) -> Result<(), Violation> {

@@ -1,10 +1,15 @@
 //! Simulation of full devices: decides which I/O must continue regardless, and which may wait for free space.
 
+use std::time::Duration;
+
 use cairn_meta::state::State;
 
 use super::process::Process;
 use super::world::{Session, World};
 use crate::checker::history::{OpKind, Violation};
+
+/// Virtual time for which the operator waits for a leader, once everything has healed.
+const ELECTION_BOUND: Duration = Duration::from_secs(60);
 
 impl World {
     /// Whether a session has a write under way whose quorum needs a device without room. Such a write waits if its
@@ -43,8 +48,13 @@ impl World {
     }
 
     /// Frees the device that stayed full if a loss has left a group without its write quorum. That device may be the
-    /// only one that can stand in.
-    pub(super) fn free_devices_for_lost_ones(&mut self) {
+    /// only one that can stand in. Or it has the only replica, which then seems too large for any spare, because most
+    /// simulated nodes report only the usage of their whole device.
+    pub(super) fn free_devices_for_lost_ones(&mut self) -> Result<(), Violation> {
+        if self.setup.full_nodes().is_empty() || !(self.options.loss || self.setup.has_renewed()) {
+            return Ok(());
+        }
+        self.run_until(ELECTION_BOUND, |world| world.has_leader())?;
         let is_there = |node: &u8| !self.losses.holds(Process::Node(*node));
         let is_short = |state: &State| {
             state.groups().iter().any(|(id, group)| {
@@ -55,6 +65,7 @@ impl World {
         if self.newest_state().is_some_and(is_short) {
             self.free_all();
         }
+        Ok(())
     }
 
     /// The device that stayed full has room again: from here on nothing waits for that, and all replicas must become

@@ -215,8 +215,8 @@ impl World {
             self.run_until(COMPLETE_BOUND, |world| world.newest_groups().is_some())?;
             self.call_back_who_is_needed();
             self.undrain_for_lost_devices()?;
-            self.free_devices_for_lost_ones();
         }
+        self.free_devices_for_lost_ones()?;
         self.complete()?;
         self.outlast_twin()?;
         let restores = self.restores();

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn target_is_met_missed_or_not_measured() {
+    fn table_marks_each_performance_target_as_met_missed_or_not_measured() {
         let case = "randwrite-4k-qd64";
         let samples = [
             sample(case, Kind::Cairn, 1200.0, 39.0),

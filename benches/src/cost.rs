@@ -218,13 +218,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_counted_from_their_lines() {
+    fn cpu_count_is_parsed_from_proc_stat() {
         let stat = "cpu  9 0 3\ncpu0 4 0 1\ncpu1 5 0 2\nintr 7\ncpufreq 1\n";
         assert_eq!(processors(stat), 2);
     }
 
     #[test]
-    fn stage_times_sum_to_load_latency() {
+    fn latency_breakdown_from_metrics_sums_to_the_measured_latency() {
         let text = |n: f64| {
             let line = |name: &str, label: &str, us: f64| {
                 format!("{name}_sum{{{label}}} {}\n{name}_count{{{label}}} {n}\n", us * n / 1e6)
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_an_exited_child_counts_as_load() {
+    fn cpu_time_of_an_exited_child_is_attributed_to_the_load_generator() {
         let roles = [("self", std::process::id() as i32)];
         let before = Cpu::now(&roles);
         let busy = std::process::Command::new("sh")

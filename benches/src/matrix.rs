@@ -431,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cases_are_selected_by_name_and_an_aged_volume_is_read_before_it_is_written() {
+    fn cases_are_selected_by_name_and_reads_run_first_on_an_aged_volume() {
         let names = |parts: &[&str], condition| {
             let parts = Vec::from_iter(parts.iter().map(ToString::to_string));
             Vec::from_iter(select_cases(&parts, condition).unwrap().iter().map(|case| case.name))

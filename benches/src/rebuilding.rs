@@ -169,7 +169,7 @@ mod tests {
     use crate::matrix::CASES;
 
     #[test]
-    fn a_case_that_missed_the_rebuild_gets_no_figure() {
+    fn table_shows_no_result_for_a_case_that_did_not_run_during_the_rebuild() {
         let sample = |case: usize, iops| {
             (
                 CASES[case],

@@ -233,7 +233,7 @@ mod tests {
     use crate::matrix::CASES;
 
     #[test]
-    fn ratios_are_taken_round_by_round() {
+    fn iops_ratios_between_targets_are_computed_per_round() {
         let sample = |target, round, iops| Sample {
             case: CASES[1].name,
             target,

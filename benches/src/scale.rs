@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_are_compared_round_by_round() {
+    fn cpu_cost_ratios_to_the_baseline_are_computed_per_round() {
         let cost = |export: f64, nodes: f64| Cost {
             iops: 1000.0,
             roles_us: BTreeMap::from([("export", export), ("nodes", nodes)]),

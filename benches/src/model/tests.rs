@@ -70,7 +70,7 @@ fn invalid_commands_are_refused() {
 }
 
 #[test]
-fn a_device_reaches_the_random_reads_of_its_data_sheet() {
+fn modelled_device_reaches_its_data_sheet_random_read_iops() {
     const READS: u64 = 10_000;
     for (kind, expected) in [(DeviceKind::Nvme, 900_000), (DeviceKind::Sata, 90_000)] {
         let mut device = Device::new(kind, 2 * READS, 1);
@@ -90,7 +90,7 @@ fn a_device_reaches_the_random_reads_of_its_data_sheet() {
 }
 
 #[test]
-fn hollow_content_keeps_metadata_until_it_is_overwritten_or_discarded() {
+fn dataless_device_content_keeps_metadata_blocks_until_overwritten_or_discarded() {
     let mut content = HollowContent::new(8);
     let data = ZEROES.slice(..BLOCK_BYTES);
     let metadata: Bytes = BlockBuf::copied_from(&[7; 3 * BLOCK_BYTES]).freeze();

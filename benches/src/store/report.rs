@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_are_taken_round_by_round_and_aims_are_judged_by_their_median() {
+    fn ratios_are_computed_per_round_and_their_median_is_checked_against_the_target() {
         let mut outcome = Outcome::default();
         for (round, mine, raw) in [(1, 100.0, 200.0), (2, 300.0, 400.0), (3, 90.0, 100.0)] {
             for (side, iops) in [(Side::Store, mine), (Side::Raw, raw)] {

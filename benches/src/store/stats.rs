@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_stay_right_when_samples_are_thinned_out() {
+    fn latency_quantiles_stay_accurate_after_downsampling() {
         let mut latencies = Latencies::default();
         let count = 3 * SAMPLES_MAX as u64;
         (0..count).for_each(|i| latencies.add(Duration::from_nanos(i)));

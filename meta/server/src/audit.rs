@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_flood_evicts_no_recent_file_and_chain_spans_files_and_recoveries() {
+    fn audit_log_is_rate_limited_pruned_by_age_and_hash_chained_across_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let shares = Arc::<AuditRateLimiter>::default();
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn each_entry_has_one_line_or_lies_in_a_marked_gap() {
+    fn audit_log_records_each_entry_once_or_marks_it_as_a_gap() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
         AuditLog::open(&path, 1, Arc::default()).append(vec![AppliedChange::Snapshot { index: 1 }, command(2)]);

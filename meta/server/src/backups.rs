@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_pruned_but_keeps_its_newest_backup() {
+    fn old_backups_are_pruned_on_a_full_disk_but_the_newest_is_kept() {
         let Some(disk) = FullDisk::mount() else { return };
         let backups = Backups {
             dirs: vec![disk.path().into()],
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn old_backups_are_thinned_and_missing_copy_raises_problem() {
+    fn old_backups_are_thinned_out_and_a_missing_directory_makes_the_backup_overdue() {
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().join("own");
         let other = dir.path().join("other");

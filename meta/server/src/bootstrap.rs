@@ -382,7 +382,7 @@ mod tests {
     use cairn_meta::state::samples;
 
     #[test]
-    fn surviving_member_reports_only_known_committed_state() {
+    fn backup_read_from_a_member_directory_contains_only_committed_entries() {
         // A server that is alone would commit all that it has.
 
         let members = [1, 2, 3].map(|id| {

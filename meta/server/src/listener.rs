@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn guest_role_keeps_unauthenticated_byte_limit() {
+    async fn guest_role_connection_is_subject_to_the_unauthenticated_byte_limit() {
         let (mut stream, mut served) = connect(&identity(Role::Guest), &identity(Role::Meta)).await;
         stream.write_all(&[0; UNAUTHENTICATED_BYTES_MAX]).await.unwrap();
         let error = served

@@ -483,7 +483,7 @@ async fn three_servers_survive_leader_loss_and_readmit_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_joins_and_another_is_removed() {
+async fn added_server_receives_the_state_and_removed_server_exits() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();
@@ -690,7 +690,7 @@ async fn unauthenticated_peers_and_garbage_are_rejected_without_harm() {
 /// The disk was put into another host while no metadata server led. Its new node would give it up if it were told that
 /// the former one is alive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moved_device_is_accepted_once_new_leader_knows_live_nodes() {
+async fn device_moved_to_another_node_is_accepted_after_a_leader_restart() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.register_node(registration(1)).await.unwrap();

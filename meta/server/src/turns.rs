@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn duties_yield_for_as_long_as_they_ran_but_not_for_a_whole_process_stall() {
+    fn background_duties_pause_for_as_long_as_they_ran_up_to_a_limit() {
         let at = |ms| Time::ZERO + Duration::from_millis(ms);
         for (ran_ms, yield_ms) in [(300, 300), (60_000, DUTIES_YIELD_MS_MAX)] {
             let mut meter = TurnMeter::new();

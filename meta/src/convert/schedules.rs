@@ -227,7 +227,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_schedule_survives_its_encoding_and_its_message() {
+    fn schedule_round_trips_through_its_encoding_and_its_api_message() {
         let message = admin::Schedule {
             every_ms: 14 * DAY_MS,
             weekday: Some("sat".into()),

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problem_gauge_is_labelled_by_subject_or_volumes_and_others_share_one_series() {
+    fn problem_gauge_is_labelled_by_subject_or_by_a_limited_number_of_volumes() {
         let subjects = |problem: Problem| {
             let counts = count([&problem].into_iter());
             Vec::from_iter(counts.keys().map(|(.., subject)| subject.to_string()))

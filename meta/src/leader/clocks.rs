@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn majority_clock_overrules_leader_and_nothing_expires_early_without_majority() {
+    fn time_follows_the_majority_of_clocks_and_expiry_uses_the_earliest_without_one() {
         for (days, wrong) in [([7, 5, 5], "1 is 172800 s ahead"), ([5, 3, 5], "2 is 172800 s behind")] {
             let clocks = of_three(&days);
             assert_eq!((clocks.stamp_ms(), clocks.expiry_ms()), (5 * DAY, 5 * DAY));

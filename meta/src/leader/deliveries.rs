@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_sends_what_is_pending_and_nothing_that_was_delivered() {
+    fn new_leader_sends_pending_notifications_but_does_not_repeat_delivered_ones() {
         let mut rig = rig(&[("hook", ReceiverKind::Webhook)]);
         rig.stop_node(1);
         assert_eq!(deliver(&mut rig, 20, accept), ["hook Started node-down"]);

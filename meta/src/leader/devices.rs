@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gives_every_process_time_to_report() {
+    fn new_leader_assumes_nodes_and_devices_are_alive_until_the_heartbeat_timeout() {
         let mut tracked = Leader::default();
         tracked.term.observations.reset(at(1000));
         assert!(tracked.is_alive(NodeId(1), at(2000)));
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_requested_at_a_bounded_rate() {
+    fn inventory_listings_are_rate_limited() {
         let mut listings = ListingLimiter::default();
         let mut requested = 0;
         for heartbeat in 0..5000 {
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn inventory_is_requested_again_when_it_or_its_requirements_change() {
+    fn inventory_is_requested_again_after_a_digest_change_deletion_or_release() {
         let mut tracked = Leader::default();
         let id = DeviceId::default();
         let stamp = |digest, deletions, releases| InventoryStamp {

@@ -213,7 +213,7 @@ mod tests {
     use crate::state::model::{Member, State};
 
     #[test]
-    fn new_addresses_are_reported_before_the_state_has_them() {
+    fn announced_member_addresses_override_those_in_the_replicated_state() {
         let member = |id| {
             (
                 id,

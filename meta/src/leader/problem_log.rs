@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_neither_ends_nor_restarts_a_problem_and_knows_its_age() {
+    fn open_problem_and_its_start_time_survive_leader_changes() {
         let mut rig = rig(3);
         run_node(&mut rig, false, 20);
         let since = |rig: &mut Rig| {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inherited_problem_stays_open_for_as_long_as_its_detection_takes() {
+    fn new_leader_keeps_a_problem_open_until_it_has_had_time_to_detect_it_again() {
         let mut rig = rig(3);
         let opened = OpenProblem {
             since_ms: 1,

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mute_covers_neither_another_subject_nor_a_larger_extent() {
+    fn mute_ends_on_expiry_or_when_the_problem_grows_or_hits_another_subject() {
         let mute = Mute {
             until_ms: 10,
             reason: String::new(),

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn single_stall_raises_no_problem_and_fast_change_or_time_clears_it() {
+    fn slow_changes_problem_needs_repeated_delays_and_clears_on_a_fast_change_or_timeout() {
         let mut changes = SlowChanges::default();
         let at = |s| Time::ZERO + Duration::from_secs(s);
         (0..100).for_each(|_| changes.record(Duration::from_secs(2), at(2)));

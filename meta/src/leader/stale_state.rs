@@ -257,7 +257,7 @@ mod tests {
     use crate::state::tests::{Fixture, attach, device};
 
     #[test]
-    fn snapshot_of_running_guest_reveals_stale_state() {
+    fn table_revision_on_a_device_is_flagged_as_stale_metadata_until_its_snapshot_is_known() {
         let mut fixture = Fixture::with_volume();
         fixture.apply(attach("v", 1, false)).unwrap();
         let held = HeldGroup {

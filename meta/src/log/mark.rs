@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_mark_round_trips_within_its_bound() {
+    fn largest_log_mark_round_trips_at_the_maximum_encoded_size() {
         let mut mark = Mark {
             incarnation: ClusterIncarnation(8),
             term: 1,

@@ -290,7 +290,7 @@ fn a_single_member_leads_and_survives_its_crash() {
 }
 
 #[test]
-fn the_old_program_can_start_on_a_log_until_the_level_rises() {
+fn previous_release_can_start_on_the_log_until_the_feature_level_is_raised() {
     let mut world = World::new(1, 1);
     let level = Level::TEST_ONLY;
     let log = MemoryLogStore::new(world.nodes[&1].log().durable().clone());
@@ -367,7 +367,7 @@ fn everything_applied_survives_a_power_cut_of_all() {
 }
 
 #[test]
-fn a_crash_after_a_snapshot_and_before_the_flush_of_its_commit_index_is_survived() {
+fn member_restarts_after_a_crash_between_snapshot_and_commit_index_flush() {
     let mut world = World::new(1, 1);
     world.init();
     // A snapshot after each entry: whenever the power fails, the commit index is behind it.
@@ -545,7 +545,7 @@ fn members_can_be_added_and_removed() {
 
 /// As the only one that knows of its removal it would leave the other without a majority.
 #[test]
-fn a_leader_hands_over_before_it_is_removed() {
+fn leader_transfers_leadership_before_it_is_removed() {
     for seed in 1..8 {
         let mut world = World::new(2, seed);
         world.init();
@@ -812,7 +812,7 @@ fn a_member_serves_and_keeps_its_log_while_a_snapshot_is_written() {
 }
 
 #[test]
-fn the_leader_keeps_its_log_for_a_follower_that_loads_a_snapshot_but_not_for_ever() {
+fn leader_delays_log_compaction_for_a_bounded_time_while_a_follower_loads_a_snapshot() {
     let mut world = World::new(3, 1);
     world.init();
     let leader = world.await_leader();

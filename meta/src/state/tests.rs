@@ -220,7 +220,7 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
 }
 
 #[test]
-fn generations_are_monotonic_and_only_last_holder_counts() {
+fn each_attach_raises_the_generation_and_a_stale_detach_is_ignored() {
     let mut fixture = Fixture::new(3);
     fixture.apply(create("v", GIB)).unwrap();
     let granted = |outcome| match outcome {
@@ -353,7 +353,7 @@ fn a_configuration_that_breaks_a_rule_is_refused() {
 }
 
 #[test]
-fn rescue_set_is_last_quorum_until_quorum_returns() {
+fn rescue_set_records_the_last_quorum_while_the_group_is_below_quorum() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {
@@ -403,7 +403,7 @@ fn reformatted_device_is_a_different_member() {
 }
 
 #[test]
-fn one_device_is_served_by_one_node() {
+fn registration_refuses_duplicate_foreign_or_invalid_devices_and_outdated_nodes() {
     let mut fixture = Fixture::new(2);
     let copy = fixture.registered(node("other", [""; 3], vec![registration(device(1))]));
     let refusal = copy[0].refusal.clone().unwrap();
@@ -438,7 +438,7 @@ fn one_device_is_served_by_one_node() {
 }
 
 #[test]
-fn device_reporting_a_lower_commit_has_lost_data() {
+fn device_registering_below_its_last_reported_commit_is_marked_as_having_lost_writes() {
     let mut fixture = Fixture::new(3);
     let report = DeviceReport {
         id: device(1),
@@ -492,7 +492,7 @@ fn device_reporting_a_lower_commit_has_lost_data() {
 }
 
 #[test]
-fn too_few_devices_are_counted_in_the_error() {
+fn not_enough_devices_error_gives_needed_available_and_unreachable_counts() {
     let mut fixture = Fixture::new(3);
     let unresponsive = vec![device(2), device(3)];
     let refusal = fixture
@@ -548,7 +548,7 @@ fn replicas_are_placed_in_most_distant_failure_domains() {
 }
 
 #[test]
-fn replica_sets_are_few_and_load_is_even() {
+fn placement_bounds_copysets_per_device_and_balances_replica_counts() {
     let mut fixture = Fixture::new(30);
     for number in 0..40 {
         fixture.apply(create(&format!("v{number}"), 128 * GIB)).unwrap();
@@ -594,7 +594,7 @@ fn state_limits_are_enforced() {
 }
 
 #[test]
-fn later_formats_and_unknown_tags_are_refused_with_message() {
+fn command_decoding_refuses_other_formats_unknown_tags_and_trailing_bytes() {
     let bytes = Logged {
         by: None,
         time_ms: 1,

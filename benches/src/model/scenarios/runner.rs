@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reference_has_a_rate_and_a_valid_command() {
+    fn each_reference_measurement_has_a_positive_rate_and_a_valid_command() {
         assert!(REFERENCE.lines().count() > 0);
         for line in REFERENCE.lines() {
             let fields: Vec<&str> = line.split('\t').collect();

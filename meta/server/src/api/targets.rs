@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_needs_a_valid_secret_or_network() {
+    fn allow_host_request_needs_a_valid_chap_secret_or_network() {
         let is_accepted = |secret: Option<&str>, from: Option<&str>| {
             let request = AllowHostRequest {
                 secret: secret.map(String::from),

@@ -200,12 +200,12 @@ fn outcomes(members: u64, items: &[&str]) -> BTreeMap<&'static str, u32> {
 }
 
 #[test]
-fn a_damaged_member_starts_with_its_whole_log_or_as_lost() {
+fn member_with_damaged_files_starts_with_an_intact_log_or_is_marked_lost() {
     assert_eq!(Vec::from_iter(outcomes(3, &ITEMS).into_keys()), ["intact", "lost"]);
 }
 
 #[test]
-fn the_only_server_starts_with_its_whole_log_or_not_at_all() {
+fn single_server_with_damaged_files_starts_with_an_intact_log_or_refuses_to_start() {
     // Its own commands are too small for a blob.
     let items = Vec::from_iter(ITEMS.into_iter().filter(|item| *item != "log/blobs"));
     assert_eq!(Vec::from_iter(outcomes(1, &items).into_keys()), ["intact", "refused"]);

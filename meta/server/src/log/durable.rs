@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn database_contains_the_files_that_are_synced() {
+    fn syncer_finds_and_syncs_the_blob_files_of_sled() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path().join("log")).open().unwrap();
         let mut durable = SledSyncer::new(&dir.path().join("log")).unwrap();

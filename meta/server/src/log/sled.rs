@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_sled_file_fails_or_is_harmless_but_never_yields_different_log() {
+    fn corrupt_sled_file_fails_to_load_or_loads_the_original_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 9))).unwrap();
@@ -774,7 +774,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the test plays a slow thread")]
-    fn a_dropped_store_has_waited_for_the_threads_of_sled() {
+    fn dropping_the_store_waits_until_sled_is_released_so_it_can_be_reopened() {
         let dir = tempfile::tempdir().unwrap();
         let store = fresh(dir.path());
         let held = store.database.tree().clone();
@@ -788,7 +788,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_a_later_level_is_refused_before_sled_opens_it() {
+    fn directory_of_a_newer_feature_level_is_refused_before_sled_opens_it() {
         let dir = tempfile::tempdir().unwrap();
         let state = cairn_meta::state::samples::empty_at(cairn_proto::level::FEATURE_LEVEL.next());
         snapshot_file::replace(dir.path(), &Snapshot::default(), Some(&state)).unwrap();

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_origin_omits_credentials_path_and_query_and_error_leaks_nothing() {
+    fn url_origin_and_parse_errors_omit_credentials_path_and_query() {
         let origin = origin_of("https://anna:secret@example.org:8443/secret?secret#secret");
         assert_eq!(origin.unwrap(), "https://example.org:8443");
         for url in ["file:///secret", "example.org/secret", "https://"] {

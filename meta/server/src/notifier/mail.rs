@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_host_name_is_qualified_for_the_greeting() {
+    fn short_host_name_is_qualified_with_the_domain_for_smtp_hello() {
         assert_eq!(hello_name("a", "example.org").to_string(), "a.example.org");
         assert_eq!(hello_name("a.example.net", "example.org").to_string(), "a.example.net");
         assert_eq!(hello_name("a", "[192.0.2.1]").to_string(), "a");

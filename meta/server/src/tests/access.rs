@@ -131,7 +131,7 @@ async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
 }
 
 #[test]
-fn each_call_has_a_row_in_role_table() {
+fn role_table_lists_exactly_the_rpc_methods_of_the_api() {
     let mut calls: Vec<String> = methods().into_iter().map(|method| method.name).collect();
     let mut lines: Vec<String> = Rpc::ALL.iter().map(|rpc| format!("{rpc:?}")).collect();
     calls.sort();
@@ -267,7 +267,7 @@ async fn get_groups_gives_capabilities_only_to_hypervisors_and_is_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn polling_processes_get_revocations_from_a_new_leader() {
+async fn watching_clients_receive_key_revocations_after_a_leader_change() {
     let mut cluster = Cluster::start(3).await;
     let admin = cluster.client();
     let clients = [
@@ -296,7 +296,7 @@ async fn polling_processes_get_revocations_from_a_new_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unauthenticated_peer_that_skips_server_verification_gets_error_message() {
+async fn peer_with_missing_or_forged_certificate_is_refused_on_every_rpc() {
     use cairn_trust::rustls::SignatureScheme;
     use cairn_trust::rustls::client::ResolvesClientCert;
     use cairn_trust::rustls::sign::CertifiedKey;
@@ -505,7 +505,7 @@ async fn other_tenants_only_read_and_clone_a_public_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_holder_gets_a_task_and_only_its_response_counts() {
+async fn snapshot_task_goes_only_to_the_holder_and_other_responses_are_ignored() {
     let cluster = Cluster::start(1).await;
     let admin = cluster.client();
     furnish(&admin).await;

@@ -14,7 +14,7 @@ async fn health(client: &MetaClient) -> VolumeHealth {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holder_report_returns_configuration_changes() {
+async fn attachment_report_response_flags_outdated_groups_and_unwanted_repair_workers() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     for number in 1..=3 {
@@ -260,7 +260,7 @@ async fn problems(client: &MetaClient) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_replacement_device_is_reported_immediately_and_old_damage_is_cleared() {
+async fn swapping_or_reformatting_a_device_reports_degraded_and_clears_its_damage() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     let mut node_id = 0;
@@ -332,7 +332,7 @@ async fn heartbeat_sent_before_shutdown_does_not_revive_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uncompared_replicas_are_not_reported_equal_and_count_only_if_they_can_be_filled() {
+async fn uncompared_replicas_have_unknown_health_and_count_for_quorum_unless_device_is_full() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     for number in 1..=3 {
@@ -366,7 +366,7 @@ async fn uncompared_replicas_are_not_reported_equal_and_count_only_if_they_can_b
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_cluster_relays_heartbeats_and_a_frozen_or_dead_relay_loses_none() {
+async fn heartbeats_are_relayed_in_a_large_cluster_and_succeed_if_the_relay_fails() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     let mut requests = Vec::new();

@@ -108,7 +108,7 @@ impl Bench {
 }
 
 #[test]
-fn owner_waits_for_reader_claim_only_if_meta_responded_recently() {
+fn owner_write_waits_for_a_competing_claim_only_if_meta_responded_recently() {
     for is_meta_up in [false, true] {
         let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
         bench
@@ -146,7 +146,7 @@ fn host_alternating_between_paths_is_rate_limited() {
 }
 
 #[test]
-fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
+fn second_guest_that_only_read_becomes_the_owner_when_the_first_exits() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
     bench
         .submit(0, RequiredAccess::Write, 1)
@@ -165,7 +165,7 @@ fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
 }
 
 #[test]
-fn a_guest_that_arrives_after_an_eviction_waits_for_a_new_attachment() {
+fn guest_arriving_after_an_eviction_does_no_io_until_the_volume_is_reattached() {
     // Guest 0 has no name.
     for (shared, evicted, next, mode) in [
         (false, 1, 2, ClaimMode::Local),
@@ -202,7 +202,7 @@ fn a_guest_that_arrives_after_an_eviction_waits_for_a_new_attachment() {
 }
 
 #[test]
-fn only_disconnect_is_retried_for_a_departed_guest() {
+fn after_guest_exit_its_write_fails_and_only_the_disconnect_claim_is_retried() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Local)]);
     bench.submit(0, RequiredAccess::Write, 1);
     bench.tell(GuestEvent::Left {
@@ -224,7 +224,7 @@ fn only_disconnect_is_retried_for_a_departed_guest() {
 }
 
 #[test]
-fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
+fn shared_volume_admits_all_writers_and_a_reconnect_closes_the_old_connection() {
     let mut bench = Bench::new(
         true,
         &[
@@ -250,7 +250,7 @@ fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
 }
 
 #[test]
-fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() {
+fn unnamed_connections_count_as_one_guest_and_a_new_one_regains_ownership() {
     let mut bench = Bench::new(
         false,
         &[(0, ClaimMode::Direct), (0, ClaimMode::Direct), (1, ClaimMode::Local)],
@@ -275,7 +275,7 @@ fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() 
 }
 
 #[test]
-fn stale_ruling_neither_closes_connection_nor_evicts_owner() {
+fn stale_claim_response_neither_closes_the_connection_nor_evicts_the_owner() {
     let mut bench = Bench::new(false, &[(1, ClaimMode::Remote), (2, ClaimMode::Local)]);
     bench.submit(0, RequiredAccess::Write, 1).rule();
     let present = std::mem::take(&mut bench.meta);
@@ -298,7 +298,7 @@ fn stale_ruling_neither_closes_connection_nor_evicts_owner() {
 }
 
 #[test]
-fn transferred_unprotected_session_can_claim_only_in_its_own_turn() {
+fn transferred_session_resumes_writing_only_if_the_owner_has_not_changed() {
     for (shared, name, mode) in [
         (false, 1, ClaimMode::Remote),
         (false, 0, ClaimMode::Direct),

@@ -129,7 +129,7 @@ async fn holder_superseded_before_its_key_is_stored_gets_no_key() {
 }
 
 #[tokio::test]
-async fn queued_call_takes_no_grant_once_superseded_or_volume_is_closed() {
+async fn queued_attach_is_skipped_once_superseded_or_after_the_volume_is_closed() {
     let cluster = Cluster::start().await;
     let mut host = MetaCaller::new(&cluster.hosts[0], ClientId([1; 16]), Keks::default());
     let described = host.open(ID).await;

@@ -79,14 +79,14 @@ pub(super) fn backups_are_failing_until_one_succeeds(case: Case) -> Cured {
         .cured_by(|rig| back_up(rig, done))
 }
 
-pub(super) fn a_store_is_full_until_a_backup_fits(case: Case) -> Cured {
+pub(super) fn backup_store_is_reported_full_until_a_backup_succeeds(case: Case) -> Cured {
     case.given(with_volume())
         .caused_by("s3", |rig| back_up(rig, |id| failed(id, Code::StoreFull)))
         .mentions("`v`")
         .cured_by(|rig| back_up(rig, done))
 }
 
-pub(super) fn a_store_is_nearly_full_until_a_job_finds_more_space(case: Case) -> Cured {
+pub(super) fn backup_store_is_reported_nearly_full_until_its_usage_drops(case: Case) -> Cured {
     let measure = |rig: &mut Rig, stored_bytes| {
         rig.apply(backup(rig.state(), &[V]));
         rig.apply(NoteUsage {
@@ -120,7 +120,7 @@ pub(super) fn a_backup_that_lacks_data_is_damaged_until_a_complete_one_follows(c
         .cured_by(|rig| back_up(rig, done))
 }
 
-pub(super) fn a_store_with_a_schedule_has_no_mover_while_none_reports(case: Case) -> Cured {
+pub(super) fn missing_mover_is_reported_for_a_scheduled_store_until_one_reports(case: Case) -> Cured {
     let (mut rig, mover) = with_schedule();
     finish_job(&mut rig, done);
     case.given(rig)
@@ -148,7 +148,7 @@ pub(super) fn a_volume_that_lost_its_schedule_is_reported_until_it_is_exempted(c
 }
 
 #[test]
-fn a_verification_that_cannot_open_the_store_is_a_problem_until_one_succeeds() {
+fn failed_backup_verification_is_reported_until_a_verification_succeeds() {
     let mut rig = with_volume();
     for (number, code, expected) in [
         (1, Some(Code::KeyUnavailable), 1),
@@ -166,7 +166,7 @@ fn a_verification_that_cannot_open_the_store_is_a_problem_until_one_succeeds() {
 }
 
 #[test]
-fn clean_verification_drops_only_requests_for_full_backups_that_no_volume_can_fulfil() {
+fn successful_verification_drops_full_backup_requests_only_for_orphaned_series() {
     let mut rig = with_volume();
     back_up(&mut rig, done);
     let damage = Damage {
@@ -186,7 +186,7 @@ fn clean_verification_drops_only_requests_for_full_backups_that_no_volume_can_fu
 }
 
 #[test]
-fn full_backup_is_forced_although_many_other_series_need_one() {
+fn full_backup_is_forced_even_beyond_the_limit_of_damaged_series() {
     let mut rig = with_volume();
     back_up(&mut rig, done);
     let damage = Damage {
@@ -209,7 +209,7 @@ fn full_backup_is_forced_although_many_other_series_need_one() {
 }
 
 #[test]
-fn damage_that_the_catalog_does_not_name_forces_one_full_backup() {
+fn damage_found_by_verification_forces_full_backups_until_one_succeeds() {
     let mut rig = with_volume();
     back_up(&mut rig, done);
     let damage = Damage {

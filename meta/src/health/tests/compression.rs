@@ -22,7 +22,7 @@ fn store(rig: &mut Rig, data_gib: u64) {
     rig.pass(2);
 }
 
-pub(super) fn overwrites_lack_room_while_the_saving_exceeds_the_free_space(case: Case) -> Cured {
+pub(super) fn lack_of_overwrite_space_is_reported_while_data_fits_only_when_compressed(case: Case) -> Cured {
     // A device is full at 972.8 GiB.
     case.given(Rig::new(3))
         .caused_by("ssd", |rig| store(rig, 973))
@@ -30,7 +30,7 @@ pub(super) fn overwrites_lack_room_while_the_saving_exceeds_the_free_space(case:
         .cured_by(|rig| store(rig, 972))
 }
 
-pub(super) fn a_nearly_full_device_is_behind_sooner_until_it_has_caught_up(case: Case) -> Cured {
+pub(super) fn compression_lag_is_reported_earlier_on_a_nearly_full_device_until_it_catches_up(case: Case) -> Cured {
     let report_lag = |rig: &mut Rig, lag_ms| {
         rig.disk(1).compression = Some(DeviceCompression {
             lag_ms,
@@ -49,7 +49,7 @@ pub(super) fn a_nearly_full_device_is_behind_sooner_until_it_has_caught_up(case:
 }
 
 #[test]
-fn only_the_estimate_of_the_writable_space_assumes_a_saving() {
+fn compression_ratio_raises_estimated_writable_bytes_but_not_writable_bytes() {
     let [raw, halved] = [400, 800].map(|data_gib| {
         let mut rig = Rig::new(3);
         store(&mut rig, data_gib);

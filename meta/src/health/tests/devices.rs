@@ -43,7 +43,7 @@ fn report_write_times(rig: &mut Rig, seconds: u64, mean_us: u32) {
     });
 }
 
-pub(super) fn a_device_that_its_running_node_omits_is_down_until_it_returns(case: Case) -> Cured {
+pub(super) fn device_missing_from_node_heartbeats_is_reported_down_until_it_returns(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by(&uuid(), |rig| {
             rig.node(1).heartbeat.devices.clear();

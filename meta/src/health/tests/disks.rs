@@ -24,7 +24,7 @@ fn report(rig: &mut Rig, condition: DiskCondition, warnings: &[&str], wear_perce
     rig.pass(1);
 }
 
-pub(super) fn a_warning_of_a_disk_is_reported_until_it_ends(case: Case) -> Cured {
+pub(super) fn disk_health_warning_is_reported_until_the_disk_is_healthy_again(case: Case) -> Cured {
     let mut rig = Rig::new(3);
     report(&mut rig, DiskCondition::Unknown, &[], 0);
     case.given(rig)
@@ -36,7 +36,7 @@ pub(super) fn a_warning_of_a_disk_is_reported_until_it_ends(case: Case) -> Cured
         .cured_by(|rig| report(rig, DiskCondition::Good, &[], 0))
 }
 
-pub(super) fn a_worn_disk_is_reported_while_it_is_served(case: Case) -> Cured {
+pub(super) fn worn_disk_is_reported_while_its_node_is_running(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by(&device(1).uuid.to_string(), |rig| {
             report(rig, DiskCondition::Worn, &[], 93)
@@ -45,7 +45,7 @@ pub(super) fn a_worn_disk_is_reported_while_it_is_served(case: Case) -> Cured {
         .cured_by(|rig| stop_nodes(rig, &[1]))
 }
 
-pub(super) fn a_twin_is_reported_until_it_stops(case: Case) -> Cured {
+pub(super) fn duplicate_node_is_reported_until_it_stops_registering(case: Case) -> Cured {
     let copy = DeviceRegistration {
         addresses: vec!["10.0.0.9:7000".into()],
         ..registration(device(1))
@@ -90,7 +90,7 @@ pub(super) fn four_hosts_lack_room_for_a_rebuild_until_a_fifth_is_added(case: Ca
 }
 
 #[test]
-fn three_hosts_get_no_notice_about_rebuilds() {
+fn three_host_cluster_is_not_warned_about_lack_of_rebuild_space() {
     let mut rig = Rig::new(3);
     fill(&mut rig, 3, 79);
     assert_eq!(problems(&mut rig, ProblemCode::NoRebuildRoom), []);
@@ -160,7 +160,7 @@ fn report_first_group(rig: &mut Rig, number: u8) {
 }
 
 #[test]
-fn drives_with_a_slow_flush_are_counted_but_are_no_problem() {
+fn slow_flush_drives_are_counted_in_status_without_raising_a_problem() {
     let mut rig = Rig::new(3);
     for (number, slow_flush, medium) in [(1, true, "ssd"), (2, true, "file"), (3, false, "ssd")] {
         rig.disk(number).hardware.as_mut().unwrap().medium = medium.into();

@@ -139,7 +139,7 @@ fn acknowledgement(name: &str) -> AcknowledgeGuestErrors {
     AcknowledgeGuestErrors { volume: by_name(name) }
 }
 
-pub(super) fn an_error_outlasts_the_leader_until_it_is_acknowledged(case: Case) -> Cured {
+pub(super) fn guest_io_error_is_reported_across_leader_changes_until_acknowledged(case: Case) -> Cured {
     let (rig, export) = with_guest();
     case.given(rig)
         .caused_by("v", |rig| {
@@ -155,7 +155,7 @@ pub(super) fn an_error_outlasts_the_leader_until_it_is_acknowledged(case: Case) 
         .cured_by(|rig| drop(rig.apply(acknowledgement("v"))))
 }
 
-pub(super) fn an_error_at_a_quota_is_a_notice_until_it_is_acknowledged(case: Case) -> Cured {
+pub(super) fn guest_error_caused_by_tenant_quota_is_a_non_critical_problem_until_acknowledged(case: Case) -> Cured {
     let (mut rig, _) = with_tenant();
     let export = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     case.given(rig)
@@ -169,7 +169,7 @@ pub(super) fn an_error_at_a_quota_is_a_notice_until_it_is_acknowledged(case: Cas
 }
 
 #[test]
-fn a_retry_does_not_undo_an_acknowledgement_but_a_new_error_does() {
+fn acknowledged_guest_error_is_raised_again_by_a_new_error_but_not_by_a_duplicate() {
     let (mut rig, export) = with_guest();
     assert_eq!(rig.fixture.refused(acknowledgement("v")), Code::InvalidArgument);
     send(&mut rig, &export, error(1, GuestErrorCause::Damaged));
@@ -181,7 +181,7 @@ fn a_retry_does_not_undo_an_acknowledgement_but_a_new_error_does() {
 }
 
 #[test]
-fn an_error_ends_when_the_guest_restarts_and_not_when_it_reconnects_or_stops() {
+fn guest_error_is_cleared_by_a_guest_restart_but_not_by_a_reconnect_or_exit() {
     let (mut rig, export) = with_guest();
     send(&mut rig, &export, error(1, GuestErrorCause::Damaged));
     for kind in [ClaimKind::Take, ClaimKind::Exited] {
@@ -195,7 +195,7 @@ fn an_error_ends_when_the_guest_restarts_and_not_when_it_reconnects_or_stops() {
 }
 
 #[test]
-fn error_counts_for_guest_presumed_dead_but_not_for_evicted_guest() {
+fn fencing_error_is_reported_for_a_guest_presumed_dead_but_not_for_an_evicted_one() {
     let (mut rig, export) = with_guest();
     claim(&mut rig, 2, ClaimKind::Take, true);
     send(&mut rig, &export, error(1, GuestErrorCause::Fenced));
@@ -253,7 +253,7 @@ fn volumes_omitted_from_status_are_still_listed() {
 }
 
 #[test]
-fn a_tenant_can_forge_only_a_notice_and_hide_nothing() {
+fn tenant_error_reports_neither_raise_nor_hide_critical_problems() {
     let (mut rig, tenant) = with_tenant();
     let export = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     let backup = rig.add_principal("backup", 102, Role::Backup);
@@ -290,7 +290,7 @@ fn a_tenant_can_forge_only_a_notice_and_hide_nothing() {
 }
 
 #[test]
-fn a_tenant_that_stops_its_export_or_ejects_a_replica_raises_nothing_critical() {
+fn tenant_stopping_its_export_or_ejecting_a_replica_raises_no_critical_problem() {
     let (mut rig, tenant) = with_tenant();
     rig.apply(CreateVolume {
         tenant: "acme".into(),

@@ -79,7 +79,7 @@ pub(super) fn a_guest_waits_until_its_client_reports_that_io_has_resumed(case: C
 }
 
 #[test]
-fn wait_for_the_metadata_suggests_a_lost_resize_only_after_a_recovery() {
+fn guest_blocked_on_metadata_gets_a_resize_hint_only_after_a_recovery() {
     for was_recovered in [false, true] {
         let (mut rig, hypervisor) = with_guest();
         if was_recovered {

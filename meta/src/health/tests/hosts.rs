@@ -59,7 +59,7 @@ fn start_maintenance(rig: &mut Rig, seconds: u64) {
     rig.apply(command.unwrap());
 }
 
-pub(super) fn the_key_of_a_removed_metadata_host_is_exposed_until_a_rotation_finishes(case: Case) -> Cured {
+pub(super) fn root_key_is_reported_exposed_after_metadata_host_removal_until_it_is_rotated(case: Case) -> Cured {
     case.given(with_metadata_host())
         .caused_by("n1", |rig| {
             stop_host(rig);
@@ -72,7 +72,7 @@ pub(super) fn the_key_of_a_removed_metadata_host_is_exposed_until_a_rotation_fin
 }
 
 #[test]
-fn a_rotation_that_began_before_the_removal_does_not_end_the_exposure() {
+fn root_exposed_problem_is_cleared_only_by_a_rotation_begun_after_the_revocation() {
     let mut rig = with_metadata_host();
     begin_rotation(&mut rig, 1, 2);
     rig.apply(crate::state::access::tests::revoke("m3", false));

@@ -27,7 +27,7 @@ pub(super) fn a_mirror_is_late_after_two_intervals_until_its_follower_commits(ca
         })
 }
 
-pub(super) fn a_mirror_is_failing_while_no_mover_has_its_peer(case: Case) -> Cured {
+pub(super) fn mirror_is_reported_failing_while_no_mover_serves_its_peer_cluster(case: Case) -> Cured {
     let mut rig = Rig::with_primary();
     find_peer(&mut rig, MirrorRole::Follower);
     case.given(rig)
@@ -42,7 +42,7 @@ pub(super) fn two_primaries_are_a_split_brain_until_one_is_demoted(case: Case) -
         .cured_by(|rig| drop(rig.apply(rig.fixture.demotion())))
 }
 
-pub(super) fn two_followers_lack_a_primary_until_one_is_promoted(case: Case) -> Cured {
+pub(super) fn mirror_with_two_followers_is_reported_until_one_is_promoted(case: Case) -> Cured {
     let mut rig = Rig::with_primary();
     rig.apply(rig.fixture.demotion());
     case.given(rig)

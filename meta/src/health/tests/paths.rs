@@ -113,7 +113,7 @@ pub(super) fn a_path_fails_until_its_client_reaches_the_node_again(case: Case) -
         .cured_by(|rig| repeat(rig, 1, &hypervisor, &working))
 }
 
-pub(super) fn a_copy_has_stalled_while_its_repair_worker_is_withdrawn(case: Case) -> Cured {
+pub(super) fn replica_copy_without_progress_is_reported_stalled_until_its_target_goes_down(case: Case) -> Cured {
     let mut rig = with_spares();
     drain_node_1(&mut rig);
     rig.pass(50);
@@ -145,7 +145,7 @@ fn an_unreachable_replica_moves_after_the_set_time_to_a_device_that_the_client_r
 }
 
 #[test]
-fn a_client_that_is_cut_off_moves_nothing_and_its_wait_begins_when_it_returns() {
+fn rebuild_timer_for_a_failing_path_starts_only_when_the_client_regains_quorum() {
     let (mut rig, hypervisor) = with_ejected_replica();
     let cut_off = of_client(&rig, &[1, 2], 1);
     repeat(&mut rig, 3 * REBUILD_AFTER_S, &hypervisor, &cut_off);
@@ -161,7 +161,7 @@ fn a_client_that_is_cut_off_moves_nothing_and_its_wait_begins_when_it_returns() 
 }
 
 #[test]
-fn a_flapping_path_does_not_age_while_it_works() {
+fn flapping_path_is_reported_but_its_uptime_does_not_count_toward_a_rebuild() {
     let (mut rig, hypervisor) = with_ejected_replica();
     let mut request = of_client(&rig, &[1], 2);
     repeat(&mut rig, 12, &hypervisor, &request);
@@ -175,7 +175,7 @@ fn a_flapping_path_does_not_age_while_it_works() {
 }
 
 #[test]
-fn a_node_that_is_down_or_has_moved_is_no_failing_path() {
+fn path_failure_is_not_reported_for_a_down_node_or_an_outdated_address() {
     let (mut rig, hypervisor) = with_ejected_replica();
     let mut request = of_client(&rig, &[1, 2], 3);
     request.failures[1].address = "former:1".into();
@@ -185,7 +185,7 @@ fn a_node_that_is_down_or_has_moved_is_no_failing_path() {
 }
 
 #[test]
-fn a_drain_leaves_a_target_that_no_repair_worker_reaches() {
+fn drain_picks_another_target_if_no_repair_worker_can_reach_the_first() {
     let mut rig = with_spares();
     drain_node_1(&mut rig);
     assert_eq!(group(&rig).stale, [device(4)]);
@@ -206,7 +206,7 @@ fn a_drain_leaves_a_target_that_no_repair_worker_reaches() {
 }
 
 #[test]
-fn a_repair_passes_to_a_node_that_reaches_the_replicas() {
+fn repair_is_reassigned_to_a_node_that_can_reach_the_replicas() {
     let mut rig = with_spares();
     drain_node_1(&mut rig);
     let is_assigned = |rig: &Rig, node| rig.leader.observations().is_repaired_by(V, NodeId(node));
@@ -231,7 +231,7 @@ fn a_repair_that_a_path_has_stalled_resumes_when_the_path_works() {
 }
 
 #[test]
-fn node_or_server_path_report_is_accepted_only_from_itself() {
+fn path_report_on_behalf_of_another_node_or_server_is_denied() {
     let (mut rig, hypervisor) = with_ejected_replica();
     for (node_id, member_id) in [(1, 0), (0, 2)] {
         let request = ReportPathsRequest {

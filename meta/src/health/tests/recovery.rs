@@ -82,7 +82,7 @@ pub(super) fn a_recovery_is_reported_until_the_operator_finishes_it(case: Case) 
         .cured_by(|rig| finish_recovery(rig, &[]))
 }
 
-pub(super) fn metadata_is_behind_a_device_with_a_later_volume_id_until_it_is_recovered(case: Case) -> Cured {
+pub(super) fn metadata_is_reported_stale_until_recovery_if_a_device_has_a_newer_volume_id(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by("", |rig| {
             rig.disk(1).last_volume_id = V.0;
@@ -107,7 +107,7 @@ pub(super) fn a_volume_with_too_few_recovered_replicas_is_not_served_until_it_is
         })
 }
 
-pub(super) fn a_late_replica_after_an_accepted_loss_may_be_newer_until_it_is_discarded(case: Case) -> Cured {
+pub(super) fn replica_returning_after_accepted_loss_is_reported_as_possibly_newer_until_discarded(case: Case) -> Cured {
     let (mut rig, replica) = in_recovery();
     report_replicas(&mut rig, &[1], &[&replica]);
     rig.apply(finish(&[2, 3], &[V]));
@@ -142,7 +142,7 @@ pub(super) fn the_origin_of_a_recovered_clone_is_missing_until_its_volume_is_ado
         })
 }
 
-pub(super) fn a_client_that_only_nodes_know_after_a_recovery_is_unknown_until_it_reports(case: Case) -> Cured {
+pub(super) fn attachment_known_only_to_nodes_after_recovery_is_reported_until_its_client_reports(case: Case) -> Cured {
     let (mut rig, replica) = in_recovery();
     report_replicas(&mut rig, &[1, 2, 3], &[&replica]);
     finish_recovery(&mut rig, &[]);
@@ -202,7 +202,7 @@ fn recovered_with_levels(nodes: [(Level, Level); 2]) -> Rig {
 }
 
 #[test]
-fn recovery_raises_the_level_only_if_a_device_has_it() {
+fn recovery_raises_the_feature_level_only_if_a_device_is_already_at_that_level() {
     let (old, new) = (Level::FIRST, Level::TEST_ONLY);
     for (nodes, expected) in [
         ([(new, new), (new, old)], new),
@@ -220,7 +220,7 @@ fn recovery_raises_the_level_only_if_a_device_has_it() {
 }
 
 #[test]
-fn old_node_keeps_a_recovered_cluster_below_its_level_and_is_reported() {
+fn outdated_node_is_reported_and_holds_back_the_feature_level_after_a_recovery() {
     let (old, new) = (Level::FIRST, Level::TEST_ONLY);
     let rig = &mut recovered_with_levels([(new, new), (old, old)]);
     let is_reported = |rig: &mut Rig| {
@@ -272,7 +272,7 @@ fn blocked_guest_is_reported_before_and_after_a_recovery_finds_its_volume() {
 }
 
 #[test]
-fn waits_for_volumes_that_a_recovery_has_not_found_have_a_bound_of_their_own() {
+fn number_of_tracked_waits_for_unrecovered_volumes_is_limited() {
     let (mut rig, hypervisor, replica) = recovering_with_guest();
     report_replicas(&mut rig, &[1], &[&replica]);
     for id in (V.0..).take(UNFOUND_WAITS_MAX + 2) {

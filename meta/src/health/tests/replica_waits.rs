@@ -200,7 +200,7 @@ pub(super) fn writes_are_missing_until_an_operator_accepts_the_loss(case: Case) 
 }
 
 #[test]
-fn a_loss_on_the_only_replica_does_not_ask_for_the_device_to_return() {
+fn lost_writes_on_the_only_replica_suggest_accepting_the_loss_instead_of_waiting() {
     let (mut rig, holder) = with_holder();
     let wait = GroupWait {
         lost_commits: vec![device(1)],
@@ -216,7 +216,7 @@ fn a_loss_on_the_only_replica_does_not_ask_for_the_device_to_return() {
 }
 
 #[test]
-fn a_wait_for_undecided_writes_ends_with_an_event_when_its_device_is_lost() {
+fn wait_for_undecided_writes_times_out_with_an_event_once_the_device_is_lost() {
     let (mut rig, holder) = with_holder();
     let wait = wait(WaitCause::UndecidedWrites);
     let seconds = timeout_s(&rig) - 10;
@@ -244,7 +244,7 @@ fn a_wait_for_undecided_writes_ends_with_an_event_when_its_device_is_lost() {
 }
 
 #[test]
-fn a_wait_for_a_device_that_is_up_ends_after_the_timeout_and_only_once_that_is_committed() {
+fn wait_for_an_online_device_ends_only_after_its_timeout_is_committed() {
     let (mut rig, holder) = with_holder();
     start_nodes(&mut rig, &[1]);
     let mut wait = wait(WaitCause::DamagedBlocks);
@@ -258,7 +258,7 @@ fn a_wait_for_a_device_that_is_up_ends_after_the_timeout_and_only_once_that_is_c
 }
 
 #[test]
-fn a_waiting_volume_is_not_healthy_and_its_guest_is_told_the_device() {
+fn volume_waiting_for_a_replica_is_degraded_and_the_problem_names_the_device() {
     let (mut rig, holder) = with_holder();
     start_nodes(&mut rig, &[1]);
     let state = |rig: &mut Rig| {
@@ -281,7 +281,7 @@ fn a_waiting_volume_is_not_healthy_and_its_guest_is_told_the_device() {
 }
 
 #[test]
-fn blocked_reader_of_a_damaged_origin_is_told_the_device_that_is_down() {
+fn problem_for_a_read_blocked_on_a_damaged_origin_names_the_down_device() {
     let mut rig = with_volume();
     let reader = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     let layer = rig.fixture.take(V, "s");
@@ -297,7 +297,7 @@ fn blocked_reader_of_a_damaged_origin_is_told_the_device_that_is_down() {
 }
 
 #[test]
-fn wait_for_an_ejected_device_does_not_promise_that_its_return_ends_it() {
+fn remedy_suggests_bringing_the_device_online_only_if_it_is_not_ejected() {
     let (mut rig, holder) = with_holder();
     for is_ejected in [false, true] {
         if is_ejected {
@@ -315,7 +315,7 @@ fn wait_for_an_ejected_device_does_not_promise_that_its_return_ends_it() {
 }
 
 #[test]
-fn accepting_a_loss_ends_only_the_wait_that_was_shown() {
+fn accept_loss_applies_only_to_the_wait_and_holder_shown_to_the_operator() {
     let (mut rig, holder) = with_holder();
     let first = wait(WaitCause::LostCommits);
     let second = GroupWait {
@@ -348,7 +348,7 @@ fn accepting_a_loss_ends_only_the_wait_that_was_shown() {
 }
 
 #[test]
-fn a_loss_in_a_volume_with_a_locked_snapshot_needs_the_cluster_key() {
+fn accepting_data_loss_needs_the_cluster_key_if_a_snapshot_is_locked() {
     let mut rig = with_volume();
     let operator = rig.add_principal("eve", 99, Role::Operator);
     let holder = rig.add_principal("hypervisor", 100, Role::Hypervisor);
@@ -381,7 +381,7 @@ fn with_abandoned_wait(wait: &GroupWait) -> Rig {
 }
 
 #[test]
-fn a_loss_that_is_accepted_without_a_holder_reaches_the_next_one_once() {
+fn loss_accepted_while_detached_ends_one_matching_wait_of_the_next_holder() {
     let wait = wait(WaitCause::LostCommits);
     let mut rig = with_abandoned_wait(&wait);
     accept_shown_waits(&mut rig);
@@ -422,7 +422,7 @@ fn a_loss_that_is_accepted_without_a_holder_expires() {
 }
 
 #[test]
-fn a_repair_worker_checks_an_abandoned_wait_when_the_device_returns() {
+fn repair_worker_rechecks_missing_writes_of_a_detached_volume_when_the_device_returns() {
     let mut rig = with_abandoned_wait(&wait(WaitCause::LostCommits));
     start_nodes(&mut rig, &[1]);
     rig.pass(2);
@@ -433,7 +433,7 @@ fn a_repair_worker_checks_an_abandoned_wait_when_the_device_returns() {
 }
 
 #[test]
-fn the_problem_outlasts_the_first_reports_of_a_new_holder() {
+fn writes_missing_problem_stays_open_for_a_grace_period_after_a_holder_change() {
     let (mut rig, holder) = with_holder();
     report(&mut rig, &holder, &wait(WaitCause::NewerReplica));
     rig.apply_as(&holder, attach("v", 2, true));
@@ -444,7 +444,7 @@ fn the_problem_outlasts_the_first_reports_of_a_new_holder() {
 }
 
 #[test]
-fn a_repair_worker_stays_until_its_wait_times_out() {
+fn repair_worker_waiting_for_a_replica_is_not_cancelled_as_stuck() {
     let (mut rig, holder) = with_holder();
     start_nodes(&mut rig, &[1]);
     detach(&mut rig, &holder);
@@ -456,7 +456,7 @@ fn a_repair_worker_stays_until_its_wait_times_out() {
 }
 
 #[test]
-fn a_tenant_can_forge_no_critical_problem_and_no_flood_of_events() {
+fn tenant_wait_reports_raise_no_critical_problem_and_cannot_time_out_early() {
     let (mut rig, tenant) = with_tenant();
     rig.apply_as(&tenant, attach("acme/v", 1, false));
     report(&mut rig, &tenant, &wait(WaitCause::NewerReplica));
@@ -482,7 +482,7 @@ fn a_tenant_can_forge_no_critical_problem_and_no_flood_of_events() {
 }
 
 #[test]
-fn a_malformed_wait_is_refused_and_that_of_another_client_is_ignored() {
+fn wait_report_is_refused_if_malformed_and_ignored_if_not_from_the_holder() {
     let (mut rig, holder) = with_holder();
     let good = internal::GroupWait::from(&wait(WaitCause::NewerReplica));
     let flaws: [fn(&mut internal::GroupWait); 6] = [
@@ -549,7 +549,7 @@ fn discard_shown_late_writes(rig: &mut Rig) {
 }
 
 #[test]
-fn a_late_device_without_the_writes_rejoins_silently_after_its_own_check() {
+fn returning_device_may_rejoin_once_its_check_finds_no_discarded_writes() {
     let (mut rig, nothing) = with_late_device(&wait(WaitCause::UndecidedWrites));
     assert_eq!(requested_checks(&mut rig, 1)[0].unlisted_from, None);
     assert_eq!(requested_checks(&mut rig, 2), []);
@@ -570,7 +570,7 @@ fn a_late_device_without_the_writes_rejoins_silently_after_its_own_check() {
 }
 
 #[test]
-fn a_late_device_with_the_writes_rejoins_once_they_are_saved_and_reported() {
+fn returning_device_with_discarded_writes_may_rejoin_once_they_are_salvaged() {
     let wait = wait(WaitCause::UndecidedWrites);
     let (mut rig, nothing) = with_late_device(&wait);
     report_check(
@@ -606,7 +606,7 @@ fn a_late_device_with_the_writes_rejoins_once_they_are_saved_and_reported() {
 }
 
 #[test]
-fn a_replaced_device_keeps_its_replica_while_its_check_fails() {
+fn replaced_device_keeps_its_replica_while_its_check_for_discarded_writes_fails() {
     let (mut rig, nothing) = with_late_device(&wait(WaitCause::UndecidedWrites));
     rig.add_node(4);
     report_check(
@@ -653,7 +653,7 @@ fn with_newer_replica() -> (Rig, Caller) {
 }
 
 #[test]
-fn a_newer_replica_is_kept_and_reported_after_it_has_left_the_group() {
+fn replica_with_newer_writes_is_kept_and_reported_after_its_replacement() {
     let (mut rig, holder) = with_newer_replica();
     rig.add_node(4);
     let epoch = |rig: &Rig| rig.state().groups()[&GROUP].epoch.0;
@@ -697,7 +697,7 @@ fn device_with_a_newer_replica_can_be_removed_only_after_the_loss_is_accepted() 
 }
 
 #[test]
-fn a_tenant_cannot_make_a_running_device_save_blocks() {
+fn tenant_wait_report_cannot_trigger_a_write_check_on_an_online_device() {
     let (mut rig, tenant) = with_tenant();
     rig.apply_as(&tenant, attach("acme/v", 1, false));
     let mut overdue = wait(WaitCause::UndecidedWrites);
@@ -712,7 +712,7 @@ fn a_tenant_cannot_make_a_running_device_save_blocks() {
 }
 
 #[test]
-fn joining_device_of_a_tenant_is_searched_once_for_each_absence() {
+fn joining_device_of_a_tenant_volume_is_checked_for_discarded_writes_only_once() {
     let (mut rig, tenant) = with_tenant();
     rig.apply_as(&tenant, attach("acme/v", 1, false));
     let mut fixture = Fixture(rig.state().clone());
@@ -772,7 +772,7 @@ fn has_usable_bases(rig: &Rig, id: VolumeId) -> bool {
 }
 
 #[test]
-fn an_accepted_loss_leaves_no_base_for_an_increment_of_the_volume_or_its_clone() {
+fn accepted_loss_invalidates_incremental_backup_bases_of_the_volume_and_its_clone() {
     let mut rig = with_volume();
     let holder = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     let layer = rig.fixture.take(V, "s");
@@ -791,7 +791,7 @@ fn an_accepted_loss_leaves_no_base_for_an_increment_of_the_volume_or_its_clone()
 }
 
 #[test]
-fn a_dismissed_newer_replica_leaves_no_base_for_an_increment() {
+fn discarding_a_newer_replica_invalidates_incremental_backup_bases() {
     let (mut rig, _) = with_newer_replica();
     rig.fixture.take(V, "s");
     assert!(has_usable_bases(&rig, V));
@@ -800,7 +800,7 @@ fn a_dismissed_newer_replica_leaves_no_base_for_an_increment() {
 }
 
 #[test]
-fn discarded_writes_that_no_snapshot_has_keep_the_base_for_an_increment() {
+fn discarding_writes_made_after_a_snapshot_keeps_it_as_incremental_backup_base() {
     let mut rig = with_volume();
     let holder = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     rig.fixture.take(V, "s");
@@ -817,7 +817,7 @@ fn discarded_writes_that_no_snapshot_has_keep_the_base_for_an_increment() {
 }
 
 #[test]
-fn joining_device_leaves_and_is_searched_before_the_holder_discards_writes() {
+fn joining_device_is_removed_and_checked_before_the_holder_discards_writes() {
     let (mut rig, holder) = with_holder();
     assert_eq!(rig.fixture.configure(1, 1, &[1, 2], &[3]), Ok(None));
     let seconds = timeout_s(&rig);

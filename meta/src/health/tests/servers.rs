@@ -16,13 +16,13 @@ pub(super) fn a_server_reports_no_leader_until_one_is_elected(case: Case) -> Cur
         .cured_by(|rig| rig.elect(2))
 }
 
-pub(super) fn health_is_unknown_until_all_have_reported_to_a_new_leader(case: Case) -> Cured {
+pub(super) fn health_is_unknown_until_all_nodes_have_reported_to_a_new_leader(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by("", |rig| rig.elect(OWN_ID))
         .cured_by(|rig| rig.pass(1))
 }
 
-pub(super) fn a_silent_server_is_down_until_it_sends_again(case: Case) -> Cured {
+pub(super) fn metadata_server_is_reported_down_until_its_messages_resume(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by("3", |rig| {
             rig.stopped_members.insert(3);
@@ -35,7 +35,7 @@ pub(super) fn a_silent_server_is_down_until_it_sends_again(case: Case) -> Cured 
 }
 
 #[test]
-fn a_server_that_has_lost_state_is_named_with_and_without_a_leader() {
+fn server_that_lost_part_of_its_log_is_reported_with_and_without_a_leader() {
     Case(ProblemCode::MetaDown)
         .given(Rig::new(3))
         .caused_by("3", |rig| rig.set_lost_members(&[3]))
@@ -51,7 +51,7 @@ fn a_server_that_has_lost_state_is_named_with_and_without_a_leader() {
         .cured_by(|rig| rig.elect(2));
 }
 
-pub(super) fn two_servers_are_too_few_until_a_third_joins(case: Case) -> Cured {
+pub(super) fn too_few_metadata_servers_are_reported_until_a_third_joins(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by("", |rig| {
             rig.apply(RemoveMember { id: 3 });
@@ -93,7 +93,7 @@ pub(super) fn versions_are_mixed_while_one_node_runs_another(case: Case) -> Cure
         .cured_by(|rig| install(rig, VERSION))
 }
 
-pub(super) fn the_metadata_backup_is_old_until_the_next_one(case: Case) -> Cured {
+pub(super) fn metadata_backup_is_reported_overdue_until_a_new_one_is_taken(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by("", |rig| {
             // Only the wall clock matters here, and ticking through a whole day would take too long.

@@ -22,7 +22,7 @@ fn report(rig: &mut Rig, process: &str, has_fallback: Option<bool>) -> bool {
     .is_ok()
 }
 
-pub(super) fn a_node_is_impaired_until_it_reports_that_its_part_works(case: Case) -> Cured {
+pub(super) fn node_service_is_reported_impaired_until_its_failed_component_recovers(case: Case) -> Cured {
     let mut rig = Rig::new(3);
     for foreign in ["node/n2", "node/n9", "meta/1", "export/n1", "n1"] {
         assert!(!report(&mut rig, foreign, Some(false)), "{foreign}");
@@ -33,7 +33,7 @@ pub(super) fn a_node_is_impaired_until_it_reports_that_its_part_works(case: Case
         .cured_by(|rig| assert!(report(rig, "node/n1", None)))
 }
 
-pub(super) fn a_fallback_is_reported_until_its_reports_expire(case: Case) -> Cured {
+pub(super) fn service_in_fallback_mode_is_reported_until_its_reports_expire(case: Case) -> Cured {
     case.given(Rig::new(3))
         .caused_by("node/n1", |rig| assert!(report(rig, "node/n1", Some(true))))
         .cured_by(|rig| rig.pass(10))

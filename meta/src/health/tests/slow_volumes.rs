@@ -57,7 +57,7 @@ fn with_usual_latency() -> (Rig, Caller) {
     (rig, hypervisor)
 }
 
-pub(super) fn a_volume_behind_a_slow_link_is_slow_until_its_latency_is_usual_again(case: Case) -> Cured {
+pub(super) fn volume_with_high_network_latency_is_reported_slow_until_latency_is_normal(case: Case) -> Cured {
     let (mut rig, hypervisor) = with_usual_latency();
     let slow = writes(1, 90_500, 89_000);
     assert_eq!(report(&mut rig, &hypervisor, 2, &slow).slow_volumes, ["v"]);
@@ -69,7 +69,7 @@ pub(super) fn a_volume_behind_a_slow_link_is_slow_until_its_latency_is_usual_aga
 }
 
 #[test]
-fn a_guest_that_queues_more_or_hits_its_limit_is_not_slow() {
+fn latency_from_queue_depth_or_qos_limit_does_not_mark_a_volume_as_slow() {
     let limited = VolumeSample {
         write_stages: Some(Stages {
             limit_us: 89_000,

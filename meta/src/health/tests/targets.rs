@@ -5,7 +5,7 @@ use cairn_proto::guests::ClaimKind;
 use super::{Case, Cured};
 use crate::leader::testing::Rig;
 
-pub(super) fn a_host_lacks_a_path_until_it_connects_to_the_serving_export(case: Case) -> Cured {
+pub(super) fn missing_nvme_path_is_reported_until_the_host_connects_to_the_serving_export(case: Case) -> Cured {
     let mut rig = Rig::with_portals(true);
     let a = rig.allow("nqn.a");
     let b = rig.allow("nqn.b");
@@ -28,7 +28,7 @@ pub(super) fn a_standby_path_is_down_until_its_export_reports(case: Case) -> Cur
         .cured_by(|rig| rig.pass_connected(1, &[], &[]))
 }
 
-pub(super) fn a_denial_is_pending_until_the_holder_confirms_it(case: Case) -> Cured {
+pub(super) fn initiator_denial_is_reported_pending_until_the_holder_confirms_it(case: Case) -> Cured {
     let mut rig = Rig::with_portals(false);
     let a = rig.allow("nqn.a");
     rig.serve_path(1, a);

@@ -26,7 +26,7 @@ pub(super) fn a_volume_is_unavailable_while_it_has_no_write_quorum(case: Case) -
         .cured_by(|rig| start_nodes(rig, &[1]))
 }
 
-pub(super) fn one_replica_is_left_until_a_second_returns(case: Case) -> Cured {
+pub(super) fn volume_with_one_replica_left_is_reported_until_a_second_returns(case: Case) -> Cured {
     let mut rig = with_volume();
     stop_nodes(&mut rig, &[1]);
     case.given(rig)
@@ -113,7 +113,7 @@ pub(super) fn a_schedule_is_failing_until_a_retry_succeeds(case: Case) -> Cured 
         })
 }
 
-pub(super) fn an_abandoned_copy_is_unfinished_until_it_is_deleted(case: Case) -> Cured {
+pub(super) fn abandoned_volume_copy_is_reported_until_it_is_deleted(case: Case) -> Cured {
     let mut rig = Rig::new(3);
     rig.apply(create("v.copying", GIB));
     case.given(rig)
@@ -126,7 +126,7 @@ pub(super) fn an_abandoned_copy_is_unfinished_until_it_is_deleted(case: Case) ->
         })
 }
 
-pub(super) fn a_volume_has_few_replicas_from_when_more_fit_until_it_has_them(case: Case) -> Cured {
+pub(super) fn low_replica_count_is_reported_once_more_nodes_exist_until_replicas_are_added(case: Case) -> Cured {
     let mut rig = Rig::new(1);
     rig.apply(create_with(1));
     case.given(rig)
@@ -145,7 +145,7 @@ pub(super) fn a_volume_has_few_replicas_from_when_more_fit_until_it_has_them(cas
 }
 
 #[test]
-fn a_rebuild_is_announced_only_if_it_can_happen() {
+fn status_promises_a_rebuild_only_with_a_spare_and_enough_replicas() {
     let outlook = |rig: &mut Rig| {
         let status = rig.call(|leader, cx| leader.handle_status_request(cx, &operator()));
         let is_announced = status.problems.iter().any(|it| it.message.contains("Cairn rebuilds"));

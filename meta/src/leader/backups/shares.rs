@@ -79,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_job_sequence_starves_other_slot_shares(
+        fn no_store_tenant_or_job_class_is_starved_of_job_slots(
             tenants in 1..=TENANTS.len(),
             steps in proptest::collection::vec((0..TENANTS.len(), 0..3usize, 0..40usize), 0..200),
         ) {

@@ -200,7 +200,7 @@ impl Leader {
 }
 
 #[test]
-fn a_mover_gets_four_jobs_restores_first_and_one_for_each_series() {
+fn mover_gets_at_most_four_jobs_with_restores_first_and_one_per_series() {
     let mut leader = Leader::with_volumes(4);
     for id in [1, 1, 2, 3, 4] {
         leader.fixture.back_up(&[VolumeId(id)]);
@@ -226,7 +226,7 @@ fn a_mover_gets_four_jobs_restores_first_and_one_for_each_series() {
 }
 
 #[test]
-fn a_free_slot_goes_to_the_tenant_with_the_fewest_jobs_and_each_store_has_its_own() {
+fn job_slots_are_per_store_and_go_to_the_tenant_with_the_fewest_jobs() {
     let mut leader = Leader::with_volumes(0);
     let jobs = [("s3", "a/v"); 16]
         .into_iter()
@@ -254,7 +254,7 @@ fn a_free_slot_goes_to_the_tenant_with_the_fewest_jobs_and_each_store_has_its_ow
 }
 
 #[test]
-fn a_full_queue_of_schedules_has_room_for_another_tenant() {
+fn scheduled_backup_is_queued_even_if_another_tenant_has_filled_the_queue() {
     let mut leader = Leader::with_volumes(1).hourly("gold");
     for number in 0..SCHEDULED_JOBS_MAX as u64 {
         let spec = JobSpec {
@@ -293,7 +293,7 @@ fn job_moves_off_unresponsive_mover_and_keeps_its_mover_across_leader_change() {
 
 /// longhorn#1547.
 #[test]
-fn an_idle_volume_costs_only_the_sweep_and_is_not_late_when_its_guest_starts() {
+fn idle_volume_skips_scheduled_backups_without_becoming_overdue() {
     let mut leader = Leader::with_backup();
     assert_eq!(leader.pass(23 * HOUR), NONE);
     assert_eq!(leader.survey.of(V)[0].age_ms, Some(0));
@@ -305,7 +305,7 @@ fn an_idle_volume_costs_only_the_sweep_and_is_not_late_when_its_guest_starts() {
 }
 
 #[test]
-fn read_only_guest_does_not_rotate_out_backups() {
+fn scheduled_backup_is_dropped_if_the_guest_has_not_written() {
     let mut leader = Leader::with_backup();
     leader.apply(attach("v0", 1, false)).unwrap();
     for (name, writes, jobs) in [("read", 0, 0), ("written", 1, 1)] {
@@ -393,7 +393,7 @@ fn schedule_retries_after_failed_command_on_idle_volume() {
 }
 
 #[test]
-fn only_a_job_with_an_unconfirmed_snapshot_loses_its_place_in_the_queue() {
+fn queued_job_fails_if_its_snapshot_stays_unconfirmed_past_the_timeout() {
     let mut leader = Leader::with_volumes(2).hourly("gold");
     leader.write();
     assert_eq!(leader.pass(0), [1, 2]);
@@ -428,7 +428,7 @@ fn removed_store_leaves_no_state_to_new_store_of_same_name() {
 }
 
 #[test]
-fn the_metadata_has_a_schedule_of_its_own() {
+fn schedule_without_a_profile_backs_up_the_cluster_metadata_each_interval() {
     let mut leader = Leader::with_volumes(1).hourly("");
     for job in [1, 2] {
         assert_eq!(leader.pass(HOUR), [job]);
@@ -439,7 +439,7 @@ fn the_metadata_has_a_schedule_of_its_own() {
 }
 
 #[test]
-fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
+fn many_volumes_due_at_once_are_all_backed_up_with_a_bounded_queue() {
     let count = SWEEP_MAX + 100;
     let mut leader = Leader::with_volumes(count).hourly("gold");
     let mut saved = BTreeSet::new();
@@ -460,7 +460,7 @@ fn many_volumes_that_are_due_at_once_pass_through_a_short_queue() {
 }
 
 #[test]
-fn query_moves_off_unresponsive_mover_and_its_response_is_used_once() {
+fn catalog_query_is_reassigned_after_mover_timeout_and_its_response_is_used_once() {
     let mut queries = Queries::default();
     let stores = ["s3".to_string()].into();
     let question = CatalogQuery {

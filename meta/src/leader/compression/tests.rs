@@ -74,7 +74,7 @@ fn report_progress(rig: &mut Rig, number: u8, id: u64, percent: u64) {
 }
 
 #[test]
-fn the_policy_follows_settings_profiles_and_deletions() {
+fn compression_exclusions_track_volume_settings_profiles_and_deletions() {
     let set_profile = |is_on| {
         let mut set = profile(3);
         set.profile.as_mut().unwrap().compresses = is_on;
@@ -114,7 +114,7 @@ fn the_policy_follows_settings_profiles_and_deletions() {
 }
 
 #[test]
-fn a_spare_learns_of_an_excluded_volume_when_it_is_chosen() {
+fn move_target_gets_the_compression_exclusion_of_the_incoming_volume() {
     let mut rig = Rig::new(3);
     rig.apply(CreateVolume {
         settings: VolumeSettings {
@@ -141,7 +141,7 @@ fn a_spare_learns_of_an_excluded_volume_when_it_is_chosen() {
 }
 
 #[test]
-fn a_new_leader_gives_no_policy_until_it_has_seen_all_volumes() {
+fn compression_policy_is_withheld_until_all_volumes_are_scanned() {
     let mut fixture = Fixture::new(3);
     fixture
         .apply(CreateVolume {
@@ -167,7 +167,7 @@ fn a_new_leader_gives_no_policy_until_it_has_seen_all_volumes() {
 }
 
 #[test]
-fn compaction_survives_leader_change_and_ends_with_its_last_device() {
+fn compaction_survives_a_leader_change_and_ends_when_all_devices_finish() {
     let mut rig = compacting();
     let id = policy(&mut rig, 1).compactions[&V.0];
     rig.elect(OWN_ID);
@@ -192,7 +192,7 @@ fn compaction_survives_leader_change_and_ends_with_its_last_device() {
 }
 
 #[test]
-fn a_compaction_that_cannot_finish_ends_with_its_reason() {
+fn compaction_fails_if_a_replica_is_down_compression_is_off_or_it_stalls() {
     let fails = |expected: CompactionFailure, cause: fn(&mut Rig)| {
         let mut rig = compacting();
         cause(&mut rig);

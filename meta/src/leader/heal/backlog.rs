@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_survey_slows_down_only_if_very_many_devices_are_down_and_never_stops() {
+    fn health_scan_delay_grows_with_the_number_of_down_devices_up_to_a_limit() {
         let delays_ms = [0, 1024, 1025, 10_000, 1_000_000].map(|devices| survey_delay(devices).as_millis());
         assert_eq!(delays_ms, [50, 50, 100, 500, 1000]);
     }

@@ -687,7 +687,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_measured_over_seconds_and_restarts_with_the_count() {
+    fn block_rate_is_smoothed_over_samples_and_resets_when_the_counter_drops() {
         let first = Rate::measure(None, 100, at(0));
         assert_eq!(first.blocks_per_second, None);
         let early = Rate::measure(Some(first), 150, at(RATE_SAMPLE_MS - 1));

@@ -299,7 +299,7 @@ fn device_that_returns_in_time_is_not_replaced() {
 }
 
 #[test]
-fn a_device_that_flaps_makes_no_more_events_than_the_hysteresis_allows() {
+fn flapping_device_produces_a_single_down_event() {
     let mut story = Story::new();
     for round in 0..20 {
         story.alive.retain(|number| *number != 3);
@@ -501,7 +501,7 @@ fn repair_worker_is_replaced_when_its_node_dies() {
 }
 
 #[test]
-fn a_newly_elected_leader_refuses_a_repair_worker_without_a_task() {
+fn repair_worker_attach_is_denied_unless_the_current_leader_assigned_the_task() {
     let mut rig = Rig::new(3);
     rig.apply(create("v", GIB));
     rig.apply(attach("v", 1, false));
@@ -525,7 +525,7 @@ fn a_newly_elected_leader_refuses_a_repair_worker_without_a_task() {
 }
 
 #[test]
-fn live_guest_is_not_fenced_for_any_kind_of_liveness_evidence() {
+fn holder_is_not_fenced_while_it_has_connections_reports_or_a_grace_period() {
     let mut story = Story::new();
     let generation = story.attach(1, false);
     story.dies(3);
@@ -639,7 +639,7 @@ fn returning_guest_ends_repair_task() {
 }
 
 #[test]
-fn guest_attaching_between_two_ticks_leaves_volume_to_repair_worker() {
+fn repair_task_is_reissued_after_a_guest_attaches_and_detaches_between_ticks() {
     let mut story = Story::new();
     story.dies(3);
     story.pass(65);

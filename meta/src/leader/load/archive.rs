@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_week_has_a_point_for_each_hour_and_zeroes_for_idle_ones() {
+    fn weekly_load_history_has_hourly_points_with_zeroes_for_idle_hours() {
         let mut series = LoadSeries::default();
         let mut load = LoadTotals::default();
         load.write.operations = 36_000;
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_archive_gets_only_the_totals_of_its_series() {
+    fn nearly_full_load_archive_takes_existing_series_and_only_the_busiest_new_one() {
         let stored = Map::from_iter((1..ARCHIVED_LOADS_MAX).map(|id| (id, LoadSeries::default())));
         let load = |operations| {
             totals([

@@ -103,7 +103,7 @@ fn after(change: impl FnOnce(&mut VolumeSample, &mut DeviceSample)) -> Vec<Cause
 }
 
 #[test]
-fn two_slow_disks_of_three_raise_problem_from_five_minutes_until_recovery() {
+fn slow_disks_are_reported_after_five_minutes_and_until_they_recover() {
     let mut story = Story::new();
     story.run(60);
     (story.devices[0].write, story.devices[2].write) = (io(5000), io(5000));
@@ -121,7 +121,7 @@ fn two_slow_disks_of_three_raise_problem_from_five_minutes_until_recovery() {
 }
 
 #[test]
-fn a_new_leader_compares_disks_with_each_other() {
+fn slow_disk_is_detected_by_comparison_with_peers_when_there_is_no_history() {
     for (times_us, slow) in [
         ([1000, 4000, 1000], &[1][..]),
         ([20_000, 1000, 20_000], &[0, 2]),
@@ -146,7 +146,7 @@ fn short_slow_periods_never_add_up_to_a_problem() {
 }
 
 #[test]
-fn a_disk_is_not_blamed_for_its_load_or_for_its_host() {
+fn disk_is_not_reported_slow_when_overloaded_or_its_host_lacks_cpu() {
     assert_eq!(
         after(|_, it| (it.write, it.pressure_percent, it.backlog) = (io(20_000), 1000, 500)),
         []
@@ -162,7 +162,7 @@ fn a_disk_is_not_blamed_for_its_load_or_for_its_host() {
 }
 
 #[test]
-fn the_network_is_not_blamed_for_the_export() {
+fn latency_is_attributed_to_a_busy_or_cpu_starved_export_before_the_network() {
     assert_eq!(
         after(|it, _| it.paths[1].network_us = 9000),
         [Cause::Network { time_us: 9000 }]
@@ -182,7 +182,7 @@ fn the_network_is_not_blamed_for_the_export() {
 }
 
 #[test]
-fn others_are_blamed_only_on_a_crowded_device() {
+fn latency_is_attributed_to_a_neighbour_or_rebuild_only_if_the_device_has_a_backlog() {
     let beside = |percent, backlog| {
         after(|_, it| (it.volumes, it.backlog) = (vec![share(7, percent), share(1, 100 - percent)], backlog))
     };
@@ -202,7 +202,7 @@ fn others_are_blamed_only_on_a_crowded_device() {
 }
 
 #[test]
-fn background_work_hides_neither_a_neighbour_nor_a_rebuild() {
+fn scrub_load_does_not_mask_a_noisy_neighbour_or_rebuild_as_latency_cause() {
     let beside_neighbour = after(|_, device| {
         device.volumes = vec![share(7, 53), share(1, 1)];
         device.guest_percent = 54;
@@ -225,7 +225,7 @@ fn background_work_hides_neither_a_neighbour_nor_a_rebuild() {
 }
 
 #[test]
-fn a_cold_index_and_a_limit_that_hardly_delays_are_no_causes() {
+fn index_misses_and_qos_limit_are_latency_causes_only_if_index_is_full_or_delay_is_large() {
     let index =
         |is_full| after(|volume, it| (volume.read, it.index_miss_percent, it.index_full) = (io(1200), 70, is_full));
     assert_eq!(
@@ -244,7 +244,7 @@ fn a_cold_index_and_a_limit_that_hardly_delays_are_no_causes() {
 }
 
 #[test]
-fn stages_add_up_whatever_is_reported() {
+fn latency_stages_sum_to_the_total_for_any_reported_values() {
     for us in [0, 7, 500, u64::MAX] {
         let mut story = Story::new();
         story.volume.write_stages = Some(Stages {
@@ -273,7 +273,7 @@ fn stages_add_up_whatever_is_reported() {
 }
 
 #[test]
-fn a_steady_load_is_a_flat_line_of_one_hour() {
+fn constant_load_yields_one_hour_of_identical_history_points() {
     let mut story = Story::new();
     story.run(7200);
     let points = |later| {

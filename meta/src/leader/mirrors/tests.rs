@@ -113,7 +113,7 @@ fn a_long_round_yields_its_slot_to_a_waiting_mirror() {
 }
 
 #[test]
-fn a_probe_from_before_a_change_of_the_role_is_ignored() {
+fn peer_probe_result_from_before_a_mirror_role_change_is_ignored() {
     let mut rig = Rig::with_primary();
     let stale = rig.probe_result(admin::MirrorRole::Follower);
     rig.apply(rig.fixture.demotion());
@@ -139,7 +139,7 @@ fn an_expired_ticket_is_closed_with_a_reason() {
 }
 
 #[test]
-fn points_are_paced_after_a_burst() {
+fn mirror_snapshots_are_rate_limited_after_an_initial_burst() {
     let mut rig = Rig::with_primary();
     let seconds = 200;
     let mut taken = 0;

@@ -175,7 +175,7 @@ mod tests {
     use crate::state::tests::{Fixture, GIB, create};
 
     #[test]
-    fn tenant_is_full_immediately_but_has_room_only_after_all_report() {
+    fn tenant_quota_trips_on_partial_usage_reports_but_clears_only_on_complete_ones() {
         let mut fixture = Fixture::new(3);
         let mut meter = TenantMeter::default();
         let mut policies = Policies::default();

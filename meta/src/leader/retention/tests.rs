@@ -189,7 +189,7 @@ impl Leader {
 }
 
 #[test]
-fn schedule_skips_idle_hours_catches_up_once_and_keeps_its_count() {
+fn snapshot_schedule_skips_idle_hours_catches_up_once_and_prunes_unused_snapshots() {
     let mut leader = Leader::keeping(2);
     assert_eq!(leader.pass(0), "mine 0000Z");
     assert_eq!(leader.work(MINUTE), "mine 0000Z");
@@ -234,7 +234,7 @@ fn read_only_guest_does_not_rotate_out_snapshots() {
 const ALL: &str = "mine 0100Z 0200Z 0300Z";
 
 #[test]
-fn early_purge_needs_the_setting_and_more_than_one_nodes_report() {
+fn low_space_purge_needs_to_be_enabled_and_more_than_one_node_reporting_low_space() {
     let mut leader = Leader::with_things_to_purge(false);
     leader.set_free(0);
     assert_eq!(leader.make_room(), (ALL.into(), vec![2, 3, 4]));
@@ -260,7 +260,7 @@ fn low_space_purges_only_as_much_as_needed() {
 }
 
 #[test]
-fn growing_volume_is_purged_first() {
+fn low_space_purge_first_deletes_snapshots_of_the_growing_volume() {
     let mut leader = Leader::with_things_to_purge(true);
     leader.report(V, 0..5, 25);
     leader.set_free(0);
@@ -268,7 +268,7 @@ fn growing_volume_is_purged_first() {
 }
 
 #[test]
-fn lock_overrides_schedule_low_space_and_trash_until_it_expires() {
+fn locked_snapshot_survives_rotation_low_space_and_trash_purge_until_lock_expiry() {
     let mut leader = Leader::with_things_to_purge(true);
     let locking = |hours| {
         let schedule = Schedule {
@@ -314,7 +314,7 @@ fn nothing_expires_while_the_clocks_disagree() {
 }
 
 #[test]
-fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
+fn unfinished_import_is_rolled_back_before_a_guest_can_attach() {
     for finishes in [false, true] {
         let mut leader = Leader::keeping(1);
         leader.pass(0);
@@ -379,7 +379,7 @@ fn new_volume_of_abandoned_import_is_deleted() {
 }
 
 #[test]
-fn the_trash_and_undone_states_stay_for_a_day() {
+fn trashed_volumes_and_rollback_undo_snapshots_are_purged_after_a_day() {
     let mut leader = Leader::keeping(1);
     leader.fixture.apply(leader.fixture.rollback(Layer(0), false)).unwrap();
     leader.fixture.apply(create("t", GIB)).unwrap();
@@ -402,7 +402,7 @@ fn scheduled_volumes_are_spread_over_the_interval() {
 }
 
 #[test]
-fn retained_volume_gets_a_trash_day_once_only_scheduled_snapshots_remain() {
+fn retained_volume_starts_its_trash_timer_once_only_scheduled_snapshots_remain() {
     let mut leader = Leader::keeping(2);
     leader.work(HOUR);
     let snapshots = &mut leader.fixture.0.volumes.get_mut(&V).unwrap().history.snapshots;

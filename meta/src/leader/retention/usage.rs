@@ -369,7 +369,7 @@ mod tests {
     use crate::state::tests::{Fixture, GIB, create, device};
 
     #[test]
-    fn a_full_device_that_lacks_writes_does_not_lower_the_usage() {
+    fn usage_report_from_a_full_device_that_missed_writes_does_not_lower_group_usage() {
         let mut rig = Rig::new(3);
         rig.apply(create("v", GIB));
         rig.disk(1).used_bytes = rig.state().devices()[&device(1)].capacity_bytes;
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_has_its_own_size_and_keeps_it_through_a_move() {
+    fn compressed_size_is_tracked_per_replica_and_briefly_inherited_by_a_move_target() {
         let mut fixture = Fixture::new(3);
         fixture.apply(create("v", GIB)).unwrap();
         let state = &fixture.0;

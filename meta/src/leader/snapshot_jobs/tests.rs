@@ -196,7 +196,7 @@ impl Story {
 }
 
 #[test]
-fn a_snapshot_is_frozen_only_if_the_host_confirms_that_after_the_cut() {
+fn snapshot_is_marked_frozen_only_if_the_host_confirms_the_thaw_after_it_is_taken() {
     let too_late = FreezeResponse::Failed("10 s have passed".to_string());
     for (last, is_frozen) in [
         (FreezeResponse::Thawed, true),
@@ -215,7 +215,7 @@ fn a_snapshot_is_frozen_only_if_the_host_confirms_that_after_the_cut() {
 }
 
 #[test]
-fn a_cut_that_is_repeated_after_the_thaw_is_not_frozen() {
+fn snapshot_retried_after_the_guest_thaws_is_not_marked_frozen() {
     let mut story = Story::freezing();
     story.host_says(FreezeResponse::Frozen);
     story.ready(V);
@@ -226,7 +226,7 @@ fn a_cut_that_is_repeated_after_the_thaw_is_not_frozen() {
 }
 
 #[test]
-fn a_repair_worker_takes_the_snapshot_of_a_dead_holder_under_a_new_number() {
+fn repair_worker_takes_over_the_snapshot_of_a_dead_holder_and_old_responses_are_ignored() {
     let mut story = Story::new(&[V]);
     story.pass(HOLDER_SILENCE_MS / 1000 - 2);
     assert!(story.view.tasks.is_empty());
@@ -245,7 +245,7 @@ fn a_repair_worker_takes_the_snapshot_of_a_dead_holder_under_a_new_number() {
 }
 
 #[test]
-fn a_snapshot_covers_more_volumes_of_dead_holders_than_a_node_has_repair_workers() {
+fn group_snapshot_completes_when_it_needs_more_repair_workers_than_a_node_allows() {
     let mut story = Story::new(&[]);
     story.fixture.release(V, true);
     story.fixture.release(W, true);
@@ -300,7 +300,7 @@ fn group_snapshot_restarts_when_detached_volume_is_rolled_back() {
 }
 
 #[test]
-fn group_snapshot_resumes_only_after_all_closed_and_late_release_restarts_it() {
+fn group_snapshot_holds_io_until_all_volumes_are_cut_and_restarts_on_a_detach() {
     let only_one_has_closed = |planted| {
         let mut story = Story::new(&[V, W]);
         story.view.planted = planted;
@@ -381,7 +381,7 @@ fn a_forced_rollback_waits_until_a_repair_worker_has_fenced_the_guest() {
 }
 
 #[test]
-fn a_forced_rollback_renews_the_task_of_a_repair_worker_that_the_guest_has_just_displaced() {
+fn forced_rollback_reissues_the_repair_task_if_a_guest_displaced_the_worker() {
     let mut story = Story::new(&[]);
     let snapshot = story.fixture.take(V, "s");
     story.fixture.release(V, false);

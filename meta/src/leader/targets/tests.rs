@@ -104,7 +104,7 @@ fn report_phase(rig: &mut Rig, phase: GroupPhase) {
 }
 
 #[test]
-fn a_second_host_needs_the_same_family_until_the_first_is_fenced() {
+fn second_initiator_is_allowed_only_for_the_same_vm_or_after_the_first_is_fenced() {
     let mut rig = Rig::with_portals(false);
     rig.apply(allowance("nqn.a", "vm"));
     let a = rig.allow("nqn.a");
@@ -126,7 +126,7 @@ fn a_second_host_needs_the_same_family_until_the_first_is_fenced() {
 }
 
 #[test]
-fn hosts_and_other_guests_exclude_each_other() {
+fn volume_cannot_be_used_by_nvme_initiators_and_other_guests_at_once() {
     let (mut rig, ..) = served();
     for kind in [Take, ClaimKind::Read, ClaimKind::Query, ClaimKind::Plug] {
         let mut claim = rig.new_claim(1, GuestName::NONE, kind);
@@ -148,7 +148,7 @@ fn hosts_and_other_guests_exclude_each_other() {
 }
 
 #[test]
-fn an_idle_host_keeps_the_volume_in_use_unless_it_is_forced_out() {
+fn volume_with_an_allowed_initiator_needs_force_to_delete_share_or_roll_back() {
     let commands: [fn(&mut Rig, bool) -> Command; 5] = [
         |_, force| trash("v", force).into(),
         |_, force| TrashVolume { force, ..retain("v") }.into(),
@@ -189,7 +189,7 @@ fn an_idle_host_keeps_the_volume_in_use_unless_it_is_forced_out() {
 }
 
 #[test]
-fn volume_moves_only_after_minimum_stay_and_if_no_host_is_cut_off() {
+fn target_moves_to_another_export_only_after_a_delay_and_if_all_initiators_reach_it() {
     let (mut rig, a, b) = served();
     rig.pass_connected(1, &[a], &[a, b]);
     assert!(matches!(rig.claim_as(2, b, Path), Busy(_)));
@@ -218,7 +218,7 @@ fn a_new_leader_gives_the_serving_export_time_to_report() {
 }
 
 #[test]
-fn only_the_holder_confirms_a_denial_and_only_in_the_current_turn() {
+fn initiator_denial_completes_only_on_an_up_to_date_confirmation_by_the_holder() {
     let (mut rig, a, _) = served();
     let granted = rig.new_claim(1, a, Path);
     assert_eq!(rig.send_claim(granted.clone()), Granted);
@@ -238,7 +238,7 @@ fn only_the_holder_confirms_a_denial_and_only_in_the_current_turn() {
 }
 
 #[test]
-fn a_repair_worker_fences_a_holder_that_renews_but_does_not_confirm() {
+fn repair_worker_fences_a_holder_that_does_not_confirm_an_initiator_denial() {
     let (mut rig, a, b) = served();
     rig.deny("nqn.a");
     rig.apply_as(&exporter(1), forced_attach(1));
@@ -263,7 +263,7 @@ fn a_repair_worker_fences_a_holder_that_renews_but_does_not_confirm() {
 }
 
 #[test]
-fn an_eviction_denies_all_hosts_and_only_a_clean_detach_completes_that() {
+fn eviction_denies_all_initiators_and_completes_only_after_a_clean_detach() {
     for replicas_equal in [false, true] {
         let (mut rig, a, b) = served();
         let turn = rig.state().volumes[&V].guests.turn;
@@ -298,7 +298,7 @@ fn paths_are_spread_over_hosts_and_only_dead_ones_are_replaced() {
 }
 
 #[test]
-fn a_secret_goes_only_to_a_path_of_its_tenant_for_a_host_in_its_network() {
+fn chap_secret_is_given_only_to_the_tenants_exports_for_an_allowed_network() {
     let mut rig = Rig::with_portals(false);
     rig.apply(AllowInitiator {
         secret: Some(Secret::new("sesame".into())),
@@ -320,7 +320,7 @@ fn a_secret_goes_only_to_a_path_of_its_tenant_for_a_host_in_its_network() {
 }
 
 #[test]
-fn a_host_from_a_backup_reconnects_only_when_it_is_allowed_again() {
+fn initiator_recovered_from_a_backup_must_be_allowed_again_to_reconnect() {
     let (mut rig, a, _) = served();
     rig.recover_while_serving(rig.state().without_secrets(), &[a]);
     assert_eq!(admit(&mut rig, 1, "nqn.c", "10.1.0.1"), Err(Code::Recovering));
@@ -334,7 +334,7 @@ fn a_host_from_a_backup_reconnects_only_when_it_is_allowed_again() {
 }
 
 #[test]
-fn a_host_that_a_recovery_has_lost_keeps_the_volume_until_allow_or_deny_fences_it() {
+fn initiator_unknown_after_recovery_keeps_the_volume_until_allow_or_deny_fences_it() {
     for command in [
         Command::from(allowance("nqn.a", "")),
         DenyInitiator::new(by_name("v"), None).into(),

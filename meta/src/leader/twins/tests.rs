@@ -110,13 +110,13 @@ fn confirm_move(rig: &mut Rig) {
 }
 
 #[test]
-fn a_restart_is_admitted_at_once_even_with_lost_writes() {
+fn restarted_node_is_admitted_immediately_even_with_lost_writes() {
     assert_eq!(RESTARTED.claim(&mut cluster()), None);
     assert_eq!(Process { commit: 1, ..RESTARTED }.claim(&mut cluster()), None);
 }
 
 #[test]
-fn restart_is_checked_against_last_heartbeat_and_loss_resets_known_commit() {
+fn node_restarting_below_its_last_heartbeat_commit_is_marked_as_having_lost_writes() {
     let mut rig = cluster();
     let known = |rig: &mut Rig| rig.call(|leader, cx| leader.known_commit(cx.state, &device(1))).0;
     rig.disk(1).commit_seq = COMMIT + 5;
@@ -147,7 +147,7 @@ fn heartbeat_below_the_known_commit_makes_the_node_register_again() {
 }
 
 #[test]
-fn device_that_has_lost_writes_marks_its_replicas_after_each_start() {
+fn device_with_lost_writes_is_told_to_mark_its_replicas_at_every_start() {
     let mut rig = cluster();
     rig.disk(1).commit_seq = COMMIT - 2;
     rig.start_node(1);
@@ -159,7 +159,7 @@ fn device_that_has_lost_writes_marks_its_replicas_after_each_start() {
 }
 
 #[test]
-fn reboot_or_move_is_admitted_once_old_process_stops_reporting() {
+fn rebooted_or_moved_node_is_admitted_once_the_old_process_stops_reporting() {
     let rebooted = Process {
         instance_id: 2,
         ..RESTARTED
@@ -174,7 +174,7 @@ fn reboot_or_move_is_admitted_once_old_process_stops_reporting() {
 }
 
 #[test]
-fn a_twin_stays_rejected_while_its_original_is_down_under_a_new_leader() {
+fn duplicate_node_stays_rejected_after_the_original_stops_and_the_leader_changes() {
     let same_address = Process {
         instance_id: 2,
         ..RESTARTED
@@ -194,7 +194,7 @@ fn a_twin_stays_rejected_while_its_original_is_down_under_a_new_leader() {
 }
 
 #[test]
-fn a_twin_is_rejected_and_reported_only_when_a_new_leader_would_reject_it_too() {
+fn duplicate_node_is_rejected_and_reported_only_after_that_is_committed() {
     let mut rig = cluster();
     let mut last = None;
     rig.pass_with(8, |rig| {
@@ -206,7 +206,7 @@ fn a_twin_is_rejected_and_reported_only_when_a_new_leader_would_reject_it_too() 
 }
 
 #[test]
-fn briefly_overlapping_process_waits_out_a_restart() {
+fn node_that_briefly_overlapped_the_old_process_is_admitted_after_the_restart_timeout() {
     let mut rig = cluster();
     CLONE.fails_for(&mut rig, 2);
     rig.stop_node(1);
@@ -225,7 +225,7 @@ fn of_two_concurrent_claims_only_the_first_is_admitted() {
 }
 
 #[test]
-fn an_outdated_copy_or_a_twin_moves_the_device_only_when_an_operator_confirms_it() {
+fn outdated_or_duplicate_device_copy_is_admitted_only_after_operator_confirmation() {
     let outdated = Process {
         commit: COMMIT - 1,
         ..CLONE
@@ -242,7 +242,7 @@ fn an_outdated_copy_or_a_twin_moves_the_device_only_when_an_operator_confirms_it
 }
 
 #[test]
-fn outdated_copy_does_not_move_a_device_that_has_lost_writes_before() {
+fn outdated_device_copy_is_rejected_even_if_the_device_has_lost_writes_before() {
     let mut rig = cluster();
     rig.disk(1).commit_seq = COMMIT - 1;
     rig.start_node(1);
@@ -253,7 +253,7 @@ fn outdated_copy_does_not_move_a_device_that_has_lost_writes_before() {
 }
 
 #[test]
-fn a_node_with_other_disks_does_not_keep_the_name_from_the_one_with_the_replicas() {
+fn node_with_the_replicas_wins_a_name_conflict_against_a_node_with_other_disks() {
     let namesake = Process { device: 9, ..CLONE };
     let mut rig = cluster();
     assert_eq!(namesake.fails_for(&mut rig, 6), Code::Duplicate);
@@ -294,7 +294,7 @@ fn mover_claim(rig: &mut Rig, caller: &Caller, instance_id: u64) -> Result<(), C
 }
 
 #[test]
-fn mover_twin_takes_over_only_after_more_than_restart_time() {
+fn duplicate_mover_is_admitted_only_after_the_original_is_down_past_the_restart_timeout() {
     let mut rig = cluster();
     let caller = rig.add_principal("mover", 100, Role::Mover);
     let mut last = Ok(());
@@ -329,7 +329,7 @@ fn member_claim(rig: &mut Rig, id: u64, address: &str) -> Result<(), Code> {
 }
 
 #[test]
-fn the_twin_of_a_metadata_server_is_never_admitted() {
+fn duplicate_metadata_server_is_never_admitted() {
     for id in [OWN_ID, 2] {
         let mut rig = cluster();
         rig.pass_with(6, |rig| assert!(member_claim(rig, id, ELSEWHERE).is_err()));

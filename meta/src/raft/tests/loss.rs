@@ -180,7 +180,7 @@ fn request(kind: MessageType, from: u64, term: u64, (log_term, index): (u64, u64
 
 /// Member 1 leads at first, so each role is that of the leader in turn.
 #[test]
-fn no_fault_of_one_member_loses_a_committed_entry_in_any_order_of_return() {
+fn committed_entries_survive_any_single_member_fault_in_any_restart_order() {
     // The quick tier gives each fault one assignment of the roles.
     let cases = (0..cairn_testkit::seeds(1, 6).min(6) as usize).flat_map(|round| FAULTS.into_iter().zip(round..));
     for (fault, number) in cases {
@@ -219,7 +219,7 @@ fn a_damaged_member_and_a_lagging_one_elect_no_leader() {
 }
 
 #[test]
-fn a_lost_member_stays_lost_through_a_restart_and_is_reported() {
+fn member_that_lost_log_entries_is_reported_and_stays_marked_across_a_restart() {
     let mut world = damaged_group([1, 2, 3], Fault::DirectoryReverted, Planted::Nothing);
     world.crash(1);
     world.restart(2);
@@ -246,7 +246,7 @@ fn refilling_group(planted: Planted) -> World {
 }
 
 #[test]
-fn a_refilling_member_votes_only_for_a_log_with_all_that_it_lost() {
+fn member_that_lost_entries_votes_only_for_candidates_that_have_them_all() {
     let bug = Planted::RefillingMemberVotes;
     assert_needs(bug, Verdict::Healed, Verdict::EntryLost, |planted| {
         let mut world = refilling_group(planted);
@@ -293,7 +293,7 @@ fn the_leader_sends_again_what_a_follower_has_lost() {
 
 /// No progress table shows this loss: the follower never learned that the entry was committed.
 #[test]
-fn the_leader_notices_a_revert_of_the_last_acknowledged_entry() {
+fn follower_that_lost_its_last_acknowledged_entry_is_detected_and_repaired() {
     let mut world = World::faulty(3, Planted::Nothing);
     world.write_all(2..4);
     let old = world.nodes[&2].log().clone();
@@ -305,7 +305,7 @@ fn the_leader_notices_a_revert_of_the_last_acknowledged_entry() {
 }
 
 #[test]
-fn a_power_cut_while_entries_are_replaced_is_no_loss() {
+fn power_cut_while_overwriting_conflicting_entries_does_not_mark_the_member_lost() {
     assert_needs(Planted::LogMarkNotLowered, false, true, |planted| {
         let settings = || NodeConfig {
             planted,
@@ -337,7 +337,7 @@ fn a_power_cut_while_entries_are_replaced_is_no_loss() {
 
 /// `World::collect` asserts that no member takes the power cut for a loss.
 #[test]
-fn a_power_cut_under_load_needs_no_operator_if_one_member_never_returns() {
+fn two_of_three_members_elect_a_leader_without_data_loss_after_a_power_cut() {
     for seed in 1..=30 {
         let mut world = World::new(3, seed);
         world.init();
@@ -356,7 +356,7 @@ fn a_power_cut_under_load_needs_no_operator_if_one_member_never_returns() {
 }
 
 #[test]
-fn a_member_of_five_heals_while_another_is_down_once_elections_are_over() {
+fn rolled_back_member_of_five_recovers_with_another_down_after_the_election_timeout() {
     let mut world = World::faulty(5, Planted::Nothing);
     let old = world.nodes[&2].log().clone();
     world.write_all(VALUE - 30..VALUE + 1);
@@ -368,7 +368,7 @@ fn a_member_of_five_heals_while_another_is_down_once_elections_are_over() {
 }
 
 #[test]
-fn a_member_of_two_heals_from_the_other() {
+fn rolled_back_member_of_a_two_member_group_recovers_from_the_other() {
     for faulty in [1, 2] {
         let mut world = World::faulty(2, Planted::Nothing);
         let old = world.nodes[&faulty].log().clone();
@@ -379,7 +379,7 @@ fn a_member_of_two_heals_from_the_other() {
 }
 
 #[test]
-fn a_member_heals_from_a_copy_that_lists_other_members() {
+fn member_rolled_back_to_before_a_membership_change_recovers() {
     let mut world = World::faulty(3, Planted::Nothing);
     let old = world.nodes[&2].log().clone();
     world.start(4, MemoryLogStore::default());
@@ -408,7 +408,7 @@ fn the_only_member_does_not_lead_with_a_shortened_log() {
 }
 
 #[test]
-fn evidence_from_another_incarnation_is_rejected() {
+fn message_from_another_cluster_incarnation_does_not_mark_the_member_lost() {
     let mut world = World::faulty(3, Planted::Nothing);
     world.crash(1);
     let mut mark = world.down[&1].mark().clone();
@@ -424,7 +424,7 @@ fn evidence_from_another_incarnation_is_rejected() {
 
 /// The limit that the guide states. Members 2 and 3 are exactly as if member 1 had failed before the write.
 #[test]
-fn a_revert_that_no_running_member_has_witnessed_is_not_detected() {
+fn log_rollback_goes_undetected_if_no_running_member_saw_the_lost_entries() {
     let mut world = World::faulty(3, Planted::Nothing);
     world.write_all(2..4);
     world.crash(3);
@@ -436,7 +436,7 @@ fn a_revert_that_no_running_member_has_witnessed_is_not_detected() {
 }
 
 #[test]
-fn reads_see_every_acknowledged_write_while_one_log_loses_its_end_at_each_crash() {
+fn reads_see_all_acknowledged_writes_while_one_member_loses_its_log_tail_on_crashes() {
     for seed in 1..=cairn_testkit::seeds(6, 50) {
         storm(seed, Some(|log| truncated(log, 3)));
     }

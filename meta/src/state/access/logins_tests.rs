@@ -69,7 +69,7 @@ fn session_has_roles_of_its_user_until_it_expires() {
 }
 
 #[test]
-fn session_ends_with_its_password_user_or_console() {
+fn session_ends_on_logout_password_change_or_revocation_of_user_or_console() {
     let close = CloseSession {
         key: Fingerprint([20; 32]),
     };
@@ -109,7 +109,7 @@ fn only_operator_sets_password_and_only_for_human_user() {
 }
 
 #[test]
-fn a_code_works_once_and_its_session_ends_with_the_key() {
+fn sign_in_code_works_once_and_its_session_ends_when_the_user_key_is_rotated() {
     let state = &mut team();
     apply(state, ANNA, create_code(11)).unwrap();
     let change = OpenSession {

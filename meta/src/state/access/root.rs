@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_the_new_root_may_have_certified_stays_revoked() {
+    fn key_revoked_after_the_first_root_rotation_step_stays_revoked_under_the_new_root() {
         let mut state = State::default();
         let [early, late] = [1, 2].map(|byte| Fingerprint([byte; 32]));
         let rotate = |old, new| RotateRoot {

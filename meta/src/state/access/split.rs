@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn each_service_gets_one_role_and_the_shared_key_ends() {
+    fn credential_split_gives_each_service_one_role_and_revokes_the_shared_key() {
         let state = &mut with_host(None);
         assert_eq!(apply(state, HOST, split(&[])), Err(Code::InvalidArgument));
         for _ in 0..2 {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_grants_nothing_that_the_credential_lacks() {
+    fn credential_split_grants_no_role_or_admission_that_the_original_lacks() {
         let state = &mut with_host(None);
         for services in [
             [(Node, 11), (Mover, 12)],
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_newer_credential_replaces_the_key_of_a_service() {
+    fn service_key_is_replaced_only_by_splitting_a_newer_credential() {
         let state = &mut with_host(None);
         apply(state, HOST, split(&[(Node, 11)])).unwrap();
         assert_eq!(apply(state, HOST, split(&[(Node, 12)])), Err(Code::NameTaken));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_that_serves_a_guest_is_not_split() {
+    fn credential_with_an_attached_volume_cannot_be_split() {
         let state = &mut with_host(None);
         apply(state, HOST, attach("v", 1, false)).unwrap();
         assert_eq!(apply(state, HOST, split(&[(Node, 11)])), Err(Code::InvalidArgument));

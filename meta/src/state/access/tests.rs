@@ -107,7 +107,7 @@ fn a_revoked_holder_loses_its_volume_and_its_late_commands_do_nothing() {
 }
 
 #[test]
-fn only_the_holders_principal_acts_under_its_grant() {
+fn only_the_attaching_principal_may_detach_or_reconfigure_a_volume() {
     let state = &mut cluster();
     apply(state, A, attach("v", 1, false)).unwrap();
     let generation = Generation::new(1).unwrap();
@@ -239,7 +239,7 @@ fn a_second_rotation_keeps_the_key_that_is_in_use() {
 }
 
 #[test]
-fn rotations_leave_room_to_revoke() {
+fn key_rotation_is_refused_if_it_would_fill_the_revocation_list() {
     let state = &mut cluster();
     state.trust.revoke(vec![Fingerprint([99; 32]); REVOKED_KEYS_MAX - 1]);
     assert_eq!(apply(state, None, rotate("a", 6)), Err(Code::TooMany));
@@ -248,7 +248,7 @@ fn rotations_leave_room_to_revoke() {
 }
 
 #[test]
-fn only_people_and_tools_expire_and_role_meta_needs_the_cluster_key() {
+fn service_credentials_cannot_expire_and_creating_role_meta_needs_the_cluster_key() {
     let state = &mut cluster();
     let brief = |role| CreatePrincipal {
         lifetime_ms: Some(1000),

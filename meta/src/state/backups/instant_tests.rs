@@ -67,7 +67,7 @@ fn instant_restore_volume_is_unusable_until_linked_to_its_backup() {
 }
 
 #[test]
-fn an_encrypted_volume_gets_its_key_with_the_link() {
+fn instant_restore_of_an_encrypted_volume_finishes_only_with_its_key() {
     let mut fixture = created(Some("kek"));
     assert_eq!(fixture.refused(link(1, TAG)), Code::JobFailed);
     let key = Some(VolumeKey {
@@ -84,7 +84,7 @@ fn an_encrypted_volume_gets_its_key_with_the_link() {
 }
 
 #[test]
-fn no_job_deletes_a_usable_volume_or_gives_it_another_backup() {
+fn later_jobs_cannot_delete_an_instantly_restored_volume_or_change_its_source_backup() {
     let mut fixture = filling();
     fixture.apply(attach("new", 1, false)).unwrap();
     let before = fixture.0.volumes[&NEW].clone();
@@ -106,7 +106,7 @@ fn no_job_deletes_a_usable_volume_or_gives_it_another_backup() {
 }
 
 #[test]
-fn the_backup_stays_until_the_volume_is_filled() {
+fn source_backup_cannot_be_deleted_until_the_instant_restore_has_copied_all_data() {
     let mut fixture = filling();
     let delete = |number, backup: &str| {
         queue(
@@ -165,7 +165,7 @@ fn zero_filling_requires_user_consent() {
 }
 
 #[test]
-fn a_tenant_gets_only_its_share_of_the_filling_volumes() {
+fn instant_restores_in_progress_are_limited_per_tenant() {
     let mut state = filling().0;
     let mut origin = state.backups.origins[&NEW].clone();
     origin.spec = restore("v", "busy/new");

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_stops_only_the_backups_of_its_tenant_and_ends_with_it() {
+    fn backup_quota_blocks_only_new_backups_of_its_tenant_and_is_deleted_with_the_tenant() {
         let mut fixture = Fixture::new(3);
         fixture.apply(quota(true, 0)).unwrap();
         fixture.apply(quota(true, 0)).unwrap();

@@ -44,7 +44,7 @@ fn undo(state: &State, volume: VolumeId) -> UndoImport {
 }
 
 #[test]
-fn a_restore_passes_to_the_next_client_with_its_checkpoint() {
+fn interrupted_restore_is_taken_over_by_another_client_with_its_checkpoint() {
     let mut fixture = with_mover();
     let partial = VolumeId(2);
     fixture.apply(queue(1, restore("v", "new"))).unwrap();
@@ -108,7 +108,7 @@ fn a_restore_passes_to_the_next_client_with_its_checkpoint() {
 }
 
 #[test]
-fn a_restore_in_place_reserves_the_volume_and_keeps_its_contents_for_a_day() {
+fn in_place_restore_blocks_guests_and_keeps_the_old_contents_for_a_day() {
     let mut fixture = with_mover();
     let old_bytes = fixture.0.volumes[&V].size_bytes;
     for _ in 0..2 {

@@ -127,7 +127,7 @@ impl Fixture {
 proptest! {
     /// Invariants 1 and 2.
     #[test]
-    fn each_snapshot_has_an_open_job_and_each_bookmark_a_series(
+    fn every_backup_snapshot_belongs_to_an_open_job_and_every_bookmark_to_a_series(
         steps in prop::collection::vec((0..4usize, any_job_command()), 0..30),
     ) {
         let mut fixture = Fixture::with_volume();
@@ -150,7 +150,7 @@ proptest! {
 }
 
 #[test]
-fn only_a_success_moves_the_bookmark_and_no_name_repeats() {
+fn only_a_successful_backup_advances_the_bookmark_and_backup_names_are_unique() {
     let mut fixture = Fixture::with_volume();
     let first = backup(&fixture.0, &[V]);
     for _ in 0..2 {
@@ -195,7 +195,7 @@ fn a_change_of_settings_makes_a_schedule_back_up_an_unchanged_volume() {
 }
 
 #[test]
-fn a_mover_sets_limits_only_on_its_restore() {
+fn mover_may_set_limits_only_on_the_volume_it_is_restoring() {
     let (Fixture(mut state), _) = restoring();
     let limit = |name: &str| crate::state::command::SetVolumeLimits {
         volume: by_name(name),
@@ -206,7 +206,7 @@ fn a_mover_sets_limits_only_on_its_restore() {
 }
 
 #[test]
-fn locked_snapshot_expires_later() {
+fn locked_backup_snapshot_is_marked_expired_instead_of_deleted_when_its_job_ends() {
     let mut fixture = Fixture::with_volume();
     let job = fixture.back_up(&[V]);
     fixture
@@ -300,7 +300,7 @@ fn a_restore_to_a_new_volume_never_overwrites_and_leaves_nothing_if_it_fails() {
 }
 
 #[test]
-fn a_tenant_queues_and_cancels_only_within_its_own_series() {
+fn tenant_may_queue_and_cancel_backup_jobs_only_for_its_own_volumes() {
     let Fixture(mut state) = with_restore();
     let mut user = principal("user", 8, &[Role::Provisioner]);
     user.profile.tenants = vec!["a".into()];
@@ -346,7 +346,7 @@ fn no_tenant_crowds_out_jobs_or_results_of_others() {
 }
 
 #[test]
-fn full_queues_leave_room_for_another_store_and_another_tenant() {
+fn full_job_queue_still_accepts_jobs_of_another_store_or_tenant() {
     let mut state = Fixture::with_volume().0;
     state
         .queue_job(0, "a", &queue(0, order(JobKind::Verify, "0/v")))
@@ -371,7 +371,7 @@ fn full_queues_leave_room_for_another_store_and_another_tenant() {
 }
 
 #[test]
-fn a_recovery_runs_no_old_job_and_uses_no_old_id() {
+fn recovery_cancels_open_backup_jobs_and_reuses_no_job_id() {
     let state = with_restore().0;
     let restart = RecoveryParams {
         cluster: state.cluster.unwrap(),

@@ -255,7 +255,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_totals_follow_growth_renames_and_vanished_series() {
+    fn backup_usage_totals_track_growth_renames_and_removed_series() {
         let mut usage = Usage::default();
         let totals = |usage: &Usage| ["a", "b", ""].map(|tenant| usage.of_tenant("s3", tenant));
         usage.set("s3", "1", measured("a/v", 10), 1);
@@ -277,7 +277,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_store_is_nearly_full_only_if_its_own_backups_are_about_to_fail() {
+    fn store_is_nearly_full_only_if_free_space_is_small_relative_to_its_backups_or_tiny() {
         let is_nearly_full = |stored, file_system, capacity_bytes| {
             let usage = StoreUsage {
                 tenants: [(String::new(), stored)].into(),

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_keeps_its_name_and_a_principal_has_only_its_share() {
+    fn export_names_are_stable_and_unique_and_exports_are_limited_per_principal() {
         let state = &mut State::default();
         assert_eq!(register(state, "a", 0, None).unwrap(), "h");
         assert_eq!(

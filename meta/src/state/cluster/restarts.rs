@@ -213,7 +213,7 @@ mod tests {
     use crate::state::tests::{device, node, registration};
 
     #[test]
-    fn a_node_reserves_only_its_own_restart() {
+    fn node_may_reserve_a_restart_only_for_itself() {
         let mut state = cluster();
         let caller = Some(("n9", 9));
         apply(&mut state, None, principal("n9", 9, &[Role::Node])).unwrap();

@@ -90,7 +90,7 @@ const fn storage(id: u64) -> Server {
 }
 
 #[test]
-fn old_process_seen_before_finish_applies_keeps_level_and_stops_timer() {
+fn outdated_process_joining_cancels_the_upgrade_timer_and_blocks_finishing() {
     for (name, command) in joiners(OLD).into_iter().chain([("meta/1", member_at(1, OLD))]) {
         let mut fixture = ready();
         assert!(fixture.0.finish_ms().is_some());
@@ -174,7 +174,7 @@ fn state_of_later_level_is_rejected_with_message() {
 }
 
 #[test]
-fn concurrent_restart_requests_never_get_two_replicas_two_members_or_same_host() {
+fn restart_reservations_never_overlap_on_a_host_a_replica_group_or_the_raft_group() {
     // Five replicas could do without two nodes.
     let mut fixture = Fixture::new(5);
     fixture
@@ -212,7 +212,7 @@ fn concurrent_restart_requests_never_get_two_replicas_two_members_or_same_host()
 }
 
 #[test]
-fn only_a_volume_with_all_its_replicas_may_pause() {
+fn restart_that_pauses_a_volume_needs_allow_pause_and_all_other_replicas_up() {
     let mut fixture = Fixture::new(2);
     fixture
         .apply(CreateVolume {
@@ -244,7 +244,7 @@ fn only_a_volume_with_all_its_replicas_may_pause() {
 }
 
 #[test]
-fn command_and_field_of_the_next_level_wait_for_the_end_of_the_upgrade() {
+fn command_of_the_next_feature_level_is_refused_until_the_upgrade_finishes() {
     let mut fixture = ready();
     assert_eq!(fixture.0.due_test_level(FEATURE_LEVEL, 7), None);
     let note = Command::from(fixture.0.due_test_level(Level::TEST_ONLY, 7).unwrap());

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_map_spans_parts_and_a_missing_part_is_noticed() {
+    fn large_map_round_trips_in_several_parts_and_a_missing_part_fails_the_checksum() {
         let map = Map::from_iter((0..40u64).map(|key| (key, "x".repeat(PART_BYTES / 10))));
         let mut bytes = Vec::new();
         let mut out = PartWriter::new(&mut bytes, b"CAIRNTST").unwrap();

@@ -300,7 +300,7 @@ mod tests {
     use crate::state::tests::{Fixture, GIB, attach, create, device};
 
     #[test]
-    fn the_index_follows_a_group_and_a_change_that_bypasses_it_is_noticed() {
+    fn group_index_tracks_configuration_changes_and_detects_unindexed_changes() {
         let mut fixture = Fixture::new(4);
         fixture.apply(create("v", GIB)).unwrap();
         fixture.apply(attach("v", 1, false)).unwrap();

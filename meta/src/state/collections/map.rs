@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn map_matches_std_map_and_diff_of_copy_is_exact() {
+    fn map_behaves_like_btree_map_and_changes_since_returns_the_exact_diff() {
         let mut map = Map::default();
         let mut model = BTreeMap::new();
         let mut rng = Rng::new(1);

@@ -21,7 +21,7 @@ fn state_with_takeover() -> State {
 }
 
 #[test]
-fn a_stored_event_contains_no_prose() {
+fn events_are_stored_as_structured_data_without_their_message_text() {
     let state = state_with_takeover();
     let (_, takeover) = state.events().next_back().unwrap();
     assert!(takeover.message().contains("took over volume `v` from here"));
@@ -56,7 +56,7 @@ fn event_kinds_have_distinct_names() {
 }
 
 #[test]
-fn the_strings_of_an_event_share_one_limit() {
+fn event_text_is_truncated_to_the_size_limit_when_stored_and_rendered() {
     let mut state = State::default();
     let long = "ä".repeat(EVENT_TEXT_BYTES_MAX);
     let details = EventDetails::GuestTookOver {

@@ -86,7 +86,7 @@ impl Story {
 }
 
 #[test]
-fn displaced_guest_learns_its_successor_and_event_names_both() {
+fn takeover_is_logged_with_both_guests_and_the_displaced_guest_is_refused() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     let turn = Some(story.guests().turn);
@@ -113,7 +113,7 @@ fn displaced_guest_learns_its_successor_and_event_names_both() {
 }
 
 #[test]
-fn oldest_displaced_guest_is_forgotten_and_recovery_keeps_names() {
+fn displaced_guest_list_drops_its_oldest_entry_and_survives_recovery() {
     let mut story = Story::new();
     for guest in 1..=66 {
         story.ask(1, guest, ClaimKind::Take);
@@ -196,7 +196,7 @@ fn released_volume_is_in_use_until_guest_disconnects_cleanly() {
 }
 
 #[test]
-fn holder_claim_waits_until_recovery_has_its_report() {
+fn holder_claim_is_refused_after_recovery_until_the_holder_has_reported() {
     let mut story = Story::new();
     story.fixture.0.find_mut(&by_name("v")).unwrap().1.unclaimed = true;
     story.fixture.0.update_lookup();
@@ -206,7 +206,7 @@ fn holder_claim_waits_until_recovery_has_its_report() {
 }
 
 #[test]
-fn reader_survives_export_restart_until_a_write_may_have_happened() {
+fn read_only_guest_survives_an_export_restart_but_not_a_write_by_the_owner() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     for run in [1, 3] {
@@ -217,7 +217,7 @@ fn reader_survives_export_restart_until_a_write_may_have_happened() {
 }
 
 #[test]
-fn readers_evict_no_zombie_and_acquire_nothing_after_recovery() {
+fn read_only_guests_neither_push_out_fenced_guests_nor_gain_ownership_after_recovery() {
     let mut story = Story::new();
     for guest in 1..=70 {
         story.ask(
@@ -250,7 +250,7 @@ fn readers_evict_no_zombie_and_acquire_nothing_after_recovery() {
 }
 
 #[test]
-fn force_takes_the_disk_also_when_no_setting_changes() {
+fn forced_update_evicts_the_guest_even_if_no_setting_changes() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     assert_eq!(
@@ -270,7 +270,7 @@ fn force_takes_the_disk_also_when_no_setting_changes() {
 }
 
 #[test]
-fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
+fn migrated_guest_gets_the_volume_only_at_the_ring_position_where_the_source_stopped() {
     let mut story = Story::new();
     story.ask(1, 1, ClaimKind::Take);
     let mut early = story.claim(2, 2, ClaimKind::Read);
@@ -303,7 +303,7 @@ fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
 
 /// Guests 2 and 3 are of one family, and so are 4 and 5.
 #[test]
-fn a_follower_outlasts_restarts_but_no_other_guest() {
+fn migration_target_keeps_its_claim_across_restarts_until_another_guest_takes_over() {
     let mut story = Story::new();
     assert_eq!(story.ask(1, 2, ClaimKind::Plug), Verdict::Granted);
     let busy = "volume `v` is in use by VM2: stop the guest first, or evict it with `cairn volume evict v`";
@@ -337,7 +337,7 @@ fn a_follower_outlasts_restarts_but_no_other_guest() {
 }
 
 #[test]
-fn an_eviction_outlasts_a_renewal_and_spares_the_next_guest() {
+fn eviction_survives_attachment_renewal_and_does_not_affect_the_next_guest() {
     let mut story = Story::new();
     story.ask(1, 2, ClaimKind::Plug);
     story.ask(2, 3, ClaimKind::Plug);
@@ -375,7 +375,7 @@ impl Story {
 }
 
 #[test]
-fn eviction_of_a_guest_without_a_name_outlasts_only_a_renewal() {
+fn eviction_of_an_unnamed_guest_survives_renewal_but_ends_when_another_client_attaches() {
     for (client, is_pending) in [(1, true), (2, false)] {
         let mut story = Story::after_eviction_of(0);
         story.fixture.apply(attach("v", client, true)).unwrap();
@@ -384,7 +384,7 @@ fn eviction_of_a_guest_without_a_name_outlasts_only_a_renewal() {
 }
 
 #[test]
-fn renewal_of_an_evicted_holder_revises_the_descriptor() {
+fn attachment_renewal_by_an_evicted_holder_raises_the_volume_revision() {
     let mut story = Story::after_eviction_of(1);
     let before = story.fixture.0.find(&by_name("v")).unwrap().1.revision;
     story.fixture.apply(attach("v", 1, true)).unwrap();
@@ -392,7 +392,7 @@ fn renewal_of_an_evicted_holder_revises_the_descriptor() {
 }
 
 #[test]
-fn no_claim_is_granted_the_attachment_of_an_evicted_guest() {
+fn new_guest_cannot_reuse_the_attachment_of_an_evicted_guest() {
     use ClaimKind::{Plug, Read, ReadAlongside, Take, TakeIfUnused};
     // Guest 0 has no name.
     for evicted in [0, 1] {
@@ -493,7 +493,7 @@ fn tcp_guest_is_refused_at_connect_unless_volume_allows_takeovers() {
 }
 
 #[test]
-fn guests_without_a_name_differ_by_export_and_address() {
+fn unnamed_guests_are_distinguished_by_export_and_address() {
     let mut story = Story::new();
     let mut take = |run, address| {
         let mut claim = story.claim(run, 0, ClaimKind::Take).claim;
@@ -508,7 +508,7 @@ fn guests_without_a_name_differ_by_export_and_address() {
 
 /// Guests 2 and 3 have one UUID, and guest 4 has another.
 #[test]
-fn an_incoming_vm_follows_only_its_own_family() {
+fn incoming_migration_is_accepted_only_for_the_vm_that_owns_the_volume() {
     let mut story = Story::new();
     story.ask(1, 2, ClaimKind::Take);
     let incoming = ClaimTerms {

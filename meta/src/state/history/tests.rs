@@ -133,7 +133,7 @@ impl Fixture {
 }
 
 #[test]
-fn snapshot_needs_latest_grant_and_number_or_detached_volume() {
+fn snapshot_is_refused_with_a_stale_generation_or_number_or_unequal_replicas() {
     let mut fixture = Fixture::with_volume();
     let mut at_rest = fixture.ready(V, "s");
     fixture.hold("v");
@@ -205,7 +205,7 @@ fn snapshot_list_is_applied_atomically_and_within_limits() {
 }
 
 #[test]
-fn a_rollback_can_be_undone_and_a_repeated_or_late_one_undoes_nothing() {
+fn rollback_is_reversible_and_idempotent_and_a_stale_one_is_refused() {
     let mut fixture = Fixture::with_volume();
     let small = fixture.take(V, "small");
     fixture
@@ -243,7 +243,7 @@ fn a_rollback_can_be_undone_and_a_repeated_or_late_one_undoes_nothing() {
 }
 
 #[test]
-fn bookmark_follows_child_view_and_stays_unusable_without_one() {
+fn bookmark_moves_to_the_child_view_of_its_snapshot_or_becomes_unusable() {
     let mut fixture = Fixture::with_volume();
     let [a, b] = ["a", "b"].map(|name| fixture.take(V, name));
     let mark = |layer| DeleteSnapshots {
@@ -352,7 +352,7 @@ fn clones_of_clones_stay_encrypted_and_their_chain_is_bounded() {
 }
 
 #[test]
-fn rollback_of_detached_volume_during_snapshot_attempt_retries_it() {
+fn snapshot_attempt_overtaken_by_a_rollback_is_refused_and_can_be_retried() {
     let mut fixture = Fixture::with_volume();
     let first = fixture.take(V, "first");
     let attempt = fixture.ready(V, "second");

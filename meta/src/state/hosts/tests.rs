@@ -77,7 +77,7 @@ fn register(host: &str, credential: &str) -> RegisterHost {
 }
 
 #[test]
-fn credentials_belong_to_a_host_by_record_by_family_or_by_the_reports_of_their_services() {
+fn credentials_are_mapped_to_hosts_by_registration_name_prefix_or_service_reports() {
     let mut rig = cluster(3);
     for (name, key, role) in [
         ("n1-console", 103, Role::Observer),
@@ -122,7 +122,7 @@ fn credentials_belong_to_a_host_by_record_by_family_or_by_the_reports_of_their_s
 }
 
 #[test]
-fn a_service_registers_only_its_own_credential_and_only_once() {
+fn service_may_register_only_its_own_credential_and_for_only_one_host() {
     let mut state = cluster(3).fixture.0;
     let mut send = |command| access_tests::apply(&mut state, Some(("n1", 1)), command).map(drop);
     assert_eq!(send(register("a", "n2")), Err(Code::Denied));
@@ -160,7 +160,7 @@ fn a_removal_is_refused_with_a_credential_of_the_host_itself() {
 }
 
 #[test]
-fn the_leader_revokes_all_credentials_once_the_drain_is_complete_and_not_after_a_cancellation() {
+fn host_removal_revokes_its_credentials_only_after_the_drain_completes() {
     let mut rig = cluster(4);
     request_removal(&mut rig, remove("n1")).unwrap();
     let cancel = RemoveHostRequest {
@@ -187,7 +187,7 @@ fn the_leader_revokes_all_credentials_once_the_drain_is_complete_and_not_after_a
 }
 
 #[test]
-fn a_repeated_request_does_not_give_up_a_host_that_reboots_during_its_drain() {
+fn removing_a_host_that_went_down_during_its_drain_needs_force() {
     let mut rig = cluster(4);
     request_removal(&mut rig, remove("n1")).unwrap();
     rig.stop_node(1);
@@ -203,7 +203,7 @@ fn a_repeated_request_does_not_give_up_a_host_that_reboots_during_its_drain() {
 }
 
 #[test]
-fn a_drain_that_was_cancelled_meanwhile_is_not_finished() {
+fn finishing_a_host_drain_that_is_not_in_progress_revokes_nothing() {
     let mut rig = cluster(4);
     let Ok(Some(Command::Node(NodeCommand::RemoveHost(removal)))) = plan_removal(&mut rig, &key_owner(), &remove("n4"))
     else {
@@ -214,7 +214,7 @@ fn a_drain_that_was_cancelled_meanwhile_is_not_finished() {
 }
 
 #[test]
-fn a_dead_host_is_revoked_at_once_and_its_names_are_free() {
+fn removing_a_dead_host_revokes_it_immediately_and_frees_its_names() {
     let mut rig = cluster(3);
     rig.apply(NoteMemberCredential {
         member: 3,

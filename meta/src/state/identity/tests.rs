@@ -181,7 +181,7 @@ fn failed_restore_leaves_the_identity_with_the_original() {
 }
 
 #[test]
-fn restore_takes_no_uuid_from_a_volume_that_keeps_its_series() {
+fn restored_copy_gets_a_new_uuid_unless_it_takes_over_the_originals_backup_series() {
     let bugs = [Planted::AnyRestoreTakesUuid];
     passes_only_without(&bugs, |planted| {
         for spec in [restore_of(V, false), restore_of(VolumeId(9), true)] {
@@ -196,7 +196,7 @@ fn restore_takes_no_uuid_from_a_volume_that_keeps_its_series() {
 }
 
 #[test]
-fn take_back_returns_the_identity_even_if_its_backup_is_cancelled() {
+fn reclaiming_a_backup_series_returns_the_disk_identity_even_if_the_job_is_cancelled() {
     let (mut fixture, original) = with_backup();
     fixture.replace_v(original, done(2));
     let id = fixture.back_up(&[V]);
@@ -211,7 +211,7 @@ fn take_back_returns_the_identity_even_if_its_backup_is_cancelled() {
 }
 
 #[test]
-fn take_back_undoes_a_restore_that_replaced_a_volume_in_the_trash() {
+fn reclaiming_a_backup_series_returns_the_identity_lost_while_in_the_trash() {
     let (mut fixture, original) = with_backup();
     fixture.apply(trash("v", false)).unwrap();
     fixture.restore_v(restore_of(V, false), original, done(2));
@@ -223,7 +223,7 @@ fn take_back_undoes_a_restore_that_replaced_a_volume_in_the_trash() {
 }
 
 #[test]
-fn take_back_warns_while_a_volume_outside_the_series_has_the_uuid() {
+fn reclaiming_a_backup_series_warns_while_another_volume_has_the_uuid() {
     let (mut fixture, original) = with_backup();
     fixture.apply(trash("v", false)).unwrap();
     fixture.restore_v(restore_of(V, false), original, done(2));
@@ -242,7 +242,7 @@ fn take_back_warns_while_a_volume_outside_the_series_has_the_uuid() {
 }
 
 #[test]
-fn take_over_warns_only_if_it_does_not_get_the_uuid() {
+fn restore_that_takes_over_a_series_warns_only_if_it_gets_a_new_uuid() {
     for owner in [V, VolumeId(9)] {
         let (mut fixture, original) = with_volume();
         fixture.restore_v(restore_of(owner, true), original, done(1));
@@ -251,7 +251,7 @@ fn take_over_warns_only_if_it_does_not_get_the_uuid() {
 }
 
 #[test]
-fn take_back_lets_an_attached_original_keep_its_identity() {
+fn attached_original_keeps_its_identity_after_reclaiming_its_backup_series() {
     let (mut fixture, original) = with_backup();
     fixture.apply(attach("v", 1, false)).unwrap();
     fixture.replace_v(original, done(2));
@@ -262,7 +262,7 @@ fn take_back_lets_an_attached_original_keep_its_identity() {
 }
 
 #[test]
-fn take_back_warns_instead_of_changing_an_identity_in_use() {
+fn reclaiming_a_backup_series_warns_instead_of_changing_an_attached_volumes_identity() {
     let (mut fixture, original) = with_backup();
     fixture.replace_v(original, done(2));
     fixture.apply(attach("v", 1, false)).unwrap();
@@ -290,7 +290,7 @@ fn attached_original_keeps_its_identity_if_the_replacement_is_deleted() {
 }
 
 #[test]
-fn volume_from_the_trash_yields_to_its_replacement() {
+fn replaced_volume_gets_a_new_identity_when_restored_from_the_trash() {
     let (mut fixture, original) = with_volume();
     fixture.apply(trash("v", false)).unwrap();
     fixture.replace_v(original, done(1));
@@ -329,7 +329,7 @@ fn serial_of_a_volume_in_use_changes_only_by_force() {
 }
 
 #[test]
-fn nvme_host_gets_the_replacement_only_after_it_has_lost_the_original() {
+fn nvme_host_is_allowed_on_the_replacement_volume_only_once_denied_on_the_original() {
     let bugs = [Planted::UuidOfferedTwice, Planted::SerialSetWithHosts];
     passes_only_without(&bugs, |planted| {
         let rig = &mut Rig::with_portals(true);
@@ -353,7 +353,7 @@ fn nvme_host_gets_the_replacement_only_after_it_has_lost_the_original() {
 }
 
 #[test]
-fn nvme_host_gets_one_volume_of_a_tenant_for_each_serial() {
+fn nvme_host_cannot_be_allowed_on_two_volumes_with_the_same_serial() {
     let rig = &mut Rig::with_portals(false);
     rig.apply(CreateVolume {
         identity: IdentitySource::WithSerial(rig.fixture.identity("v").serial),
@@ -395,7 +395,7 @@ fn invariant_check_reports_two_owners_of_a_uuid() {
 
 proptest! {
     #[test]
-    fn uuid_has_one_owner_while_any_volume_shows_it(steps in prop::collection::vec((0..5u8, 1..5u64), 0..30)) {
+    fn visible_uuid_has_exactly_one_owner_after_any_command_sequence(steps in prop::collection::vec((0..5u8, 1..5u64), 0..30)) {
         let (mut fixture, original) = with_backup();
         fixture.apply(attach("v", 1, false)).unwrap();
         fixture.replace_v(original, done(2));

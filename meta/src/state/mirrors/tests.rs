@@ -182,7 +182,7 @@ impl Fixture {
 }
 
 #[test]
-fn follower_has_the_primarys_identity_and_a_drill_only_its_serial() {
+fn follower_has_the_primarys_identity_and_a_failover_test_clone_only_its_serial() {
     let bugs = [Planted::FollowerKeepsIdentity, Planted::DrillKeepsUuid];
     passes_only_without(&bugs, |planted| {
         let mut site = follower();
@@ -212,7 +212,7 @@ fn follower_has_the_primarys_identity_and_a_drill_only_its_serial() {
 }
 
 #[test]
-fn follower_takes_its_identity_from_another_volume_only_by_a_promotion() {
+fn follower_and_restored_copy_share_a_uuid_until_promotion_or_mirror_deletion() {
     for (owner, other) in [("v", "restored"), ("restored", "v")] {
         let mut site = follower();
         let original = site.identity("v");
@@ -231,7 +231,7 @@ fn follower_takes_its_identity_from_another_volume_only_by_a_promotion() {
 }
 
 #[test]
-fn take_back_after_a_demotion_returns_the_identity_that_the_promotion_took() {
+fn reclaiming_a_backup_series_after_demotion_returns_the_identity_lost_at_promotion() {
     let mut site = follower();
     let original = site.identity("v");
     let mut restored = create("restored", GIB);
@@ -278,7 +278,7 @@ fn follower_keeps_its_identity_until_the_copy_of_its_replacement_is_complete() {
 }
 
 #[test]
-fn a_follower_admits_only_its_current_round() {
+fn follower_volume_refuses_changes_except_from_the_current_sync_round() {
     let mut site = follower();
     let point = Layer(0);
     let grow = GrowVolume {
@@ -320,7 +320,7 @@ fn a_follower_admits_only_its_current_round() {
 }
 
 #[test]
-fn a_round_replaces_the_point_without_events_and_a_drill_keeps_its_own_hidden() {
+fn sync_rounds_log_no_events_and_keep_the_snapshot_of_a_failover_test_hidden() {
     let mut site = follower();
     let DemoteMirror { mirror, request, .. } = site.demotion();
     site.apply(TestMirror {
@@ -383,7 +383,7 @@ fn a_peer_can_neither_reach_other_volumes_nor_exceed_the_limits() {
 }
 
 #[test]
-fn a_promotion_and_a_deletion_leave_no_half_round() {
+fn promotion_or_mirror_deletion_rolls_back_an_unfinished_sync_round() {
     for is_deletion in [false, true] {
         let mut site = follower();
         site.copy_point(2, &["v"]);
@@ -409,7 +409,7 @@ fn a_promotion_and_a_deletion_leave_no_half_round() {
 }
 
 #[test]
-fn a_name_moves_to_its_new_member_only_at_the_commit() {
+fn volume_renames_reach_the_follower_only_when_the_sync_round_commits() {
     let mut site = follower();
     let mut copy_as = |point: u8, names: &[(u8, &str)]| {
         let before = site.0.names["v"];
@@ -439,7 +439,7 @@ fn a_name_moves_to_its_new_member_only_at_the_commit() {
 }
 
 #[test]
-fn a_lost_copy_can_be_deleted_by_force_and_then_stops_neither_a_round_nor_a_promotion() {
+fn force_deleting_a_follower_volume_blocks_neither_sync_nor_promotion() {
     for has_peer in [false, true] {
         let mut site = follower();
         site.begin_copy(2, &["v", "w"]);
@@ -471,7 +471,7 @@ fn a_clock_that_was_set_back_neither_stops_rounds_nor_repeats_them() {
 }
 
 #[test]
-fn a_corrected_kek_reaches_the_members_without_a_key() {
+fn changed_kek_applies_to_follower_volumes_that_have_no_key_yet() {
     let mut site = follower();
     for (point, kek) in [(2, "mistyped"), (3, "correct")] {
         let edits = Box::new(MirrorEdits {
@@ -492,7 +492,7 @@ fn a_corrected_kek_reaches_the_members_without_a_key() {
 }
 
 #[test]
-fn a_primary_adds_labelled_volumes_and_bounds_its_points() {
+fn primary_includes_labelled_volumes_and_limits_its_mirror_snapshots() {
     let mut site = primary();
     let edits = Box::new(MirrorEdits {
         label: Some("vm=shop".into()),
@@ -539,7 +539,7 @@ fn a_primary_adds_labelled_volumes_and_bounds_its_points() {
 }
 
 #[test]
-fn a_former_primary_keeps_its_state_unless_the_peer_has_taken_it() {
+fn demoted_primary_keeps_a_snapshot_that_expires_only_if_the_peer_has_copied_it() {
     let kept_after = |step_down: fn(&mut Fixture)| {
         let mut site = primary();
         step_down(&mut site);
@@ -565,7 +565,7 @@ fn a_former_primary_keeps_its_state_unless_the_peer_has_taken_it() {
 }
 
 #[test]
-fn an_offer_needs_unused_volumes_and_a_withdrawn_one_stays_refused() {
+fn switchover_offer_needs_detached_volumes_and_cannot_be_used_once_withdrawn() {
     let mut site = primary();
     site.apply(attach("w", 1, false)).unwrap();
     assert_eq!(site.refused(site.offer(5)), Code::VolumeAttached);
@@ -586,7 +586,7 @@ fn an_offer_needs_unused_volumes_and_a_withdrawn_one_stays_refused() {
 }
 
 #[test]
-fn a_ticket_expires_only_until_its_offer_arrives() {
+fn switchover_request_stops_expiring_once_the_primarys_offer_is_copied() {
     let mut site = follower();
     site.apply(site.promotion(false)).unwrap();
     let ticket = site.mirror().ticket.unwrap().id;
@@ -635,7 +635,7 @@ fn recovered(backup: &State, told_by: [&Fixture; 2], accept_loss: &[VolumeId]) -
 }
 
 #[test]
-fn a_recovered_follower_takes_no_guests_and_is_promoted_only_to_a_complete_point() {
+fn recovered_follower_refuses_guests_and_is_promoted_only_to_a_complete_snapshot_set() {
     let early = follower();
     let mut old = follower();
     old.copy_point(2, &["v", "w"]);
@@ -666,7 +666,7 @@ fn a_recovered_follower_takes_no_guests_and_is_promoted_only_to_a_complete_point
 }
 
 #[test]
-fn a_volume_whose_descriptor_is_older_than_its_table_survives_the_deletion_of_its_mirror() {
+fn follower_recovered_from_an_outdated_descriptor_survives_mirror_deletion() {
     let mut old = follower();
     let earlier = old.0.volumes[&V].mirror.clone();
     old.copy_point(2, &["v", "w"]);
@@ -680,7 +680,7 @@ fn a_volume_whose_descriptor_is_older_than_its_table_survives_the_deletion_of_it
 }
 
 #[test]
-fn a_recovered_primary_takes_guests_even_if_the_backup_shows_a_follower() {
+fn recovered_primary_accepts_guests_even_if_the_backup_shows_it_as_follower() {
     let mut old = follower();
     let early = old.0.clone();
     old.apply(old.promotion(true)).unwrap();
@@ -694,7 +694,7 @@ fn a_recovered_primary_takes_guests_even_if_the_backup_shows_a_follower() {
 }
 
 #[test]
-fn a_recovery_returns_to_the_previous_point_unless_all_devices_know_the_last_one() {
+fn recovered_follower_uses_the_previous_snapshot_unless_all_volumes_have_the_latest() {
     let before = follower();
     let mut after = follower();
     after.copy_point(2, &["v", "w"]);
@@ -713,7 +713,7 @@ fn a_recovery_returns_to_the_previous_point_unless_all_devices_know_the_last_one
 }
 
 #[test]
-fn the_previous_point_stays_until_the_devices_of_all_members_know_the_last_one() {
+fn previous_mirror_snapshot_is_kept_until_devices_of_all_volumes_know_the_latest() {
     let mut site = follower();
     site.copy_point(2, &["v", "w"]);
     for (client, delivered, kept) in [(3, V, 2), (4, W, 1)] {
@@ -724,7 +724,7 @@ fn the_previous_point_stays_until_the_devices_of_all_members_know_the_last_one()
 }
 
 #[test]
-fn a_peer_that_keeps_replacing_members_is_delayed_until_an_operator_agrees() {
+fn peer_that_keeps_replacing_mirrored_volumes_is_throttled_until_a_manual_sync() {
     let mut site = follower();
     let mut replace = |point: u8| {
         let begin = site.claim_round(point, &["v", "w", ["x", "y"][usize::from(point % 2)]]);

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_is_split_between_steps_without_losing_an_operation() {
+    fn load_sample_is_split_across_time_buckets_without_losing_operations() {
         let mut series = LoadSeries::default();
         series.add(50_000, 80_000, writes(100));
         assert_eq!(
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn series_stays_bounded_for_any_clock_and_reports() {
+    fn load_series_size_is_bounded_for_any_timestamps_and_values() {
         let mut series = LoadSeries::default();
         let times = (1..3000).map(|step| step * 600_000).chain([u64::MAX, 600_000]);
         for to_ms in times {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_and_idle_subjects_make_room_for_others() {
+    fn load_series_of_deleted_or_idle_subjects_are_dropped_to_make_room() {
         let mut all = Map::default();
         let crowd = BTreeMap::from_iter((0..=ARCHIVED_LOADS_MAX).map(|id| (id, writes(1))));
         archive(&mut all, &crowd, (0, 1000), |_| true);

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mutes_are_bounded_and_a_late_end_spares_a_renewed_one() {
+    fn number_of_mutes_is_limited_and_a_stale_expiry_does_not_end_a_renewed_mute() {
         let mut state = State::new(Default::default());
         let mute = |node: usize| MuteProblem {
             key: ("node-down".into(), node.to_string()),

@@ -57,7 +57,7 @@ fn only_empty_node_or_device_is_removed_and_removal_is_permanent() {
 }
 
 #[test]
-fn records_of_gone_devices_are_dropped_after_30_days_unless_a_group_names_them() {
+fn removed_device_records_are_dropped_after_30_days_unless_a_group_lists_them() {
     let mut fixture = fixture();
     fixture.apply(RemoveNode { node: NodeId(5) }).unwrap();
     for number in [1, 4] {

@@ -122,7 +122,7 @@ fn a_new_receiver_gets_the_open_problems_of_its_severity() {
 }
 
 #[test]
-fn a_muted_problem_is_sent_when_its_mute_ends_and_an_end_follows_only_a_start() {
+fn muted_problem_is_sent_on_unmute_and_its_end_is_sent_only_if_its_start_was() {
     let mut fixture = with_hook();
     start(&mut fixture, key("a"));
     start(&mut fixture, key("b"));

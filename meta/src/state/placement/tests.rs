@@ -34,7 +34,7 @@ fn fill(state: &mut State, count: usize) {
 }
 
 #[test]
-fn samples_load_devices_evenly_and_find_a_new_device() {
+fn sampled_placement_balances_devices_and_uses_a_newly_added_one() {
     let mut fixture = large();
     fill(&mut fixture.0, 250);
     for id in fixture.0.devices.keys() {
@@ -116,7 +116,7 @@ fn a_lack_of_spares_does_not_cost_a_scan_for_each_group() {
 }
 
 #[test]
-fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
+fn placement_uses_a_down_device_only_as_last_resort_and_with_a_write_quorum_up() {
     let without = |name: &str, numbers: &[u8]| CreateVolume {
         unresponsive: numbers.iter().copied().map(device).collect(),
         ..create(name, 1024 * GIB)

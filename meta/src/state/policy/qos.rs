@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn floors_count_once_per_device_and_refusal_reports_the_figures() {
+    fn iops_reservation_counts_once_per_device_and_overbooking_is_refused_with_figures() {
         let mut fixture = Fixture::new(3);
         fixture.apply(does(2, 1000)).unwrap();
         fixture.apply(create("a", 500 * GIB)).unwrap();
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_gives_defaults_and_its_floor_decides_where_volumes_go() {
+    fn profile_supplies_qos_defaults_and_its_iops_reservation_constrains_placement() {
         let mut fixture = Fixture::new(4);
         fixture.apply(does(1, 1000)).unwrap();
         fixture.apply(gold(share(2500, 50))).unwrap();
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_reach_many_volumes_in_pages_and_never_overbook_a_device() {
+    fn profile_qos_is_applied_to_volumes_in_batches_without_overbooking_a_device() {
         let mut fixture = Fixture::new(3);
         fixture.apply(gold(Qos::default())).unwrap();
         fixture.apply(in_gold("a")).unwrap();

@@ -209,7 +209,7 @@ fn no_origin_of_a_locked_snapshot_is_rekeyed_or_flattened() {
 }
 
 #[test]
-fn lock_on_a_clone_refuses_longer_locks_rekeys_and_rotations() {
+fn locked_clone_snapshot_blocks_overlong_locks_origin_rekey_and_node_key_rotation() {
     let mut fixture = cluster();
     let last = clone_twice(&mut fixture);
     let layer = fixture.take_locked(last);
@@ -230,7 +230,7 @@ fn lock_on_a_clone_refuses_longer_locks_rekeys_and_rotations() {
 }
 
 #[test]
-fn no_series_of_rekeys_and_undos_displaces_a_wrapping() {
+fn repeated_rekeys_and_undos_never_drop_a_former_wrapped_key() {
     let mut fixture = cluster();
     for byte in 1..=FORMER_KEYS_MAX as u8 {
         fixture.rekey(&operator(), byte).unwrap();
@@ -253,7 +253,7 @@ fn no_series_of_rekeys_and_undos_displaces_a_wrapping() {
 }
 
 #[test]
-fn the_leader_drops_a_former_key_when_the_trash_would() {
+fn former_volume_key_is_dropped_after_the_trash_retention_time() {
     let mut rig = Rig::new(3);
     rig.apply(create("v", GIB));
     rig.fixture.0.volumes.get_mut(&V).unwrap().key = Some(wrapping(0));
@@ -273,7 +273,7 @@ fn the_leader_drops_a_former_key_when_the_trash_would() {
 }
 
 #[test]
-fn the_lower_of_two_limits_bounds_new_locks_and_shortens_none() {
+fn new_locks_are_capped_by_tenant_and_cluster_limits_and_existing_locks_are_kept() {
     let mut fixture = cluster();
     let tenant = SetTenant {
         name: "shop".into(),
@@ -376,7 +376,7 @@ fn reserved_snapshot_slots_hold_only_backups() {
 }
 
 #[test]
-fn a_full_snapshot_quota_stops_no_backup() {
+fn backup_is_allowed_when_the_snapshot_quota_is_exhausted() {
     let mut fixture = cluster();
     let tenant = SetTenant {
         name: "shop".into(),
@@ -400,7 +400,7 @@ fn a_full_snapshot_quota_stops_no_backup() {
 }
 
 #[test]
-fn admission_follows_the_keys_of_a_credential() {
+fn node_loses_admission_when_an_operator_rotates_its_key_without_the_cluster_key() {
     let mut fixture = cluster();
     let is_admitted = |fixture: &Fixture, number| fixture.0.is_device_admitted(&device(number));
     fixture.add_node_of(&operator(), 4);
@@ -436,7 +436,7 @@ fn admission_follows_the_keys_of_a_credential() {
 }
 
 #[test]
-fn an_operator_takes_no_replica_of_an_origin_away_until_the_lock_ends() {
+fn operator_cannot_drain_or_revoke_nodes_holding_the_origin_of_a_locked_snapshot() {
     let mut fixture = cluster();
     (4..=6).for_each(|number| fixture.add_node_of(&operator(), number));
     let last = clone_twice(&mut fixture);
@@ -461,7 +461,7 @@ fn an_operator_takes_no_replica_of_an_origin_away_until_the_lock_ends() {
 }
 
 #[test]
-fn a_move_that_overtakes_a_lock_costs_no_admitted_replica() {
+fn move_to_an_unadmitted_node_keeps_the_old_replica_if_a_snapshot_is_locked_meanwhile() {
     let mut fixture = cluster();
     fixture.add_node_of(&operator(), 4);
     let layer = fixture.take(V, "s");
@@ -645,7 +645,7 @@ impl Attack {
 }
 
 #[test]
-fn no_random_attack_of_an_operator_reduces_the_replicas_of_a_locked_snapshot() {
+fn random_operator_commands_never_reduce_the_replicas_of_a_locked_snapshot() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

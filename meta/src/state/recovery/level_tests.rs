@@ -67,7 +67,7 @@ fn recoveries(levels: [Level; 3]) -> [Fixture; 2] {
 }
 
 #[test]
-fn descriptor_of_the_next_level_is_read_when_the_recovery_ends() {
+fn recovery_reads_descriptors_of_the_next_feature_level_if_all_nodes_support_it() {
     for new in recoveries([NEW; 3]) {
         assert_eq!(
             (new.0.feature_level, new.0.volumes[&V].test_level_noted_ms),
@@ -77,7 +77,7 @@ fn descriptor_of_the_next_level_is_read_when_the_recovery_ends() {
 }
 
 #[test]
-fn volume_of_the_next_level_waits_for_the_last_old_node() {
+fn volume_of_the_next_feature_level_is_recovered_only_after_all_nodes_upgrade() {
     for mut new in recoveries([NEW, NEW, OLD]) {
         assert!(new.0.awaits_level(V));
         assert_eq!(new.refused(ADOPT), Code::FeatureLevel);
@@ -90,7 +90,7 @@ fn volume_of_the_next_level_waits_for_the_last_old_node() {
 }
 
 #[test]
-fn forged_descriptor_does_not_raise_the_level_of_old_programs() {
+fn forged_descriptor_does_not_raise_the_feature_level_of_outdated_nodes() {
     for mut new in recoveries([OLD; 3]) {
         assert!(!new.0.awaits_level(V));
         assert_eq!((new.0.feature_level, new.0.level_to_regain()), (OLD, None));
@@ -100,7 +100,7 @@ fn forged_descriptor_does_not_raise_the_level_of_old_programs() {
 }
 
 #[test]
-fn lost_node_of_an_older_backup_does_not_hold_the_level_back() {
+fn lost_node_listed_in_an_old_backup_does_not_block_the_recovered_feature_level() {
     let (before, after) = upgrade();
     let mut new = reported(&before.0, &after, &[NEW; 2]);
     new.apply(finish(&[3], &[])).unwrap();
@@ -130,7 +130,7 @@ fn assert_deferred(fixture: &mut Fixture, report: NoteHolding) {
 }
 
 #[test]
-fn waiting_late_holder_proves_the_former_level() {
+fn deferred_report_of_an_upgraded_holder_records_the_feature_level_to_regain() {
     let (before, after) = upgrade();
     let mut new = reported(&before.0, &before, &[NEW, NEW, OLD]);
     new.apply(finish(&[], &[])).unwrap();
@@ -146,7 +146,7 @@ fn waiting_late_holder_proves_the_former_level() {
 }
 
 #[test]
-fn late_holder_of_the_next_level_raises_the_level_once_all_support_it() {
+fn holder_report_after_recovery_raises_the_feature_level_once_all_nodes_support_it() {
     let (before, after) = upgrade();
     let mut new = reported(&before.0, &before, &[NEW, NEW, OLD]);
     new.apply(finish(&[], &[])).unwrap();
@@ -162,7 +162,7 @@ fn late_holder_of_the_next_level_raises_the_level_once_all_support_it() {
 }
 
 #[test]
-fn recovery_without_a_backup_begins_one_level_below_its_program() {
+fn recovery_without_a_backup_starts_one_feature_level_below_the_running_release() {
     let params = RecoveryParams {
         program_level: NEW.next(),
         ..restart(10)

@@ -143,7 +143,7 @@ fn finished_import_is_not_rolled_back_by_an_older_backup_or_descriptor() {
 }
 
 #[test]
-fn late_importer_does_not_revive_an_import_that_ended_before_the_recovery() {
+fn late_holder_report_does_not_revive_an_import_finished_before_the_recovery() {
     for (begin, end) in OVERWRITES {
         let (mut old, [nothing, ..]) = after(begin);
         let stale = told(&old, V);
@@ -156,7 +156,7 @@ fn late_importer_does_not_revive_an_import_that_ended_before_the_recovery() {
 }
 
 #[test]
-fn late_importer_does_not_revive_an_import_that_ended_after_the_recovery() {
+fn late_holder_report_does_not_revive_an_import_finished_after_the_recovery() {
     let (old, sources) = after(begin_increment);
     let report = told(&old, V);
     for from in &sources {
@@ -168,7 +168,7 @@ fn late_importer_does_not_revive_an_import_that_ended_after_the_recovery() {
 }
 
 #[test]
-fn late_importer_is_not_outdated_by_a_recovery_that_it_missed() {
+fn late_holder_report_restores_its_import_even_after_two_recoveries() {
     let (old, [nothing, before, _]) = after(begin_increment);
     let unmarked = told(&Fixture(before), V);
     let first = recover(&nothing, &[&unmarked]);
@@ -181,7 +181,7 @@ fn late_importer_is_not_outdated_by_a_recovery_that_it_missed() {
 }
 
 #[test]
-fn late_importer_brings_back_an_import_that_no_device_knows() {
+fn late_holder_report_restores_an_import_that_no_device_recorded() {
     for (begin, _) in OVERWRITES {
         let (old, [nothing, before, _]) = after(begin);
         let mut new = recover(&nothing, &[&told(&Fixture(before), V)]);
@@ -220,7 +220,7 @@ fn half_filled_new_volume_is_reported_and_not_deleted() {
 }
 
 #[test]
-fn rollback_flatten_and_resize_survive_once_the_devices_know_them() {
+fn rollback_flatten_and_resize_survive_recovery_once_recorded_on_devices() {
     let operations: [Step; 3] = [
         |it| {
             let snapshot = it.take(V, "s");
@@ -287,7 +287,7 @@ fn lost_increase_of_replicas_is_reported_until_it_is_acknowledged() {
 }
 
 #[test]
-fn adoption_keeps_the_losses_that_it_does_not_name() {
+fn adopted_volume_stays_reported_while_a_loss_is_unacknowledged() {
     let (old, [nothing, ..]) = after(raise_replicas);
     let mut new = recover(&nothing, &[&told(&old, V)]);
     for schedules in [false, true] {
@@ -301,7 +301,7 @@ fn adoption_keeps_the_losses_that_it_does_not_name() {
 }
 
 #[test]
-fn finishing_needs_each_cluster_loss_acknowledged() {
+fn finishing_recovery_needs_every_cluster_wide_loss_acknowledged() {
     let (old, sources) = after(|_| ());
     assert!(old.0.cluster_losses().is_empty());
     for from in &sources {
@@ -314,7 +314,7 @@ fn finishing_needs_each_cluster_loss_acknowledged() {
 }
 
 #[test]
-fn block_device_attaches_in_its_old_turn_until_the_recovered_disk_changes_hands() {
+fn same_guest_can_reattach_after_recovery_until_it_is_evicted() {
     let name = GuestName([7; 16]);
     let (mut old, _) = after(|_| ());
     old.0.volumes.get_mut(&V).unwrap().guests = Guests::of_names(false, Some(name), &[]);
@@ -345,7 +345,7 @@ fn evict_holder(fixture: &mut Fixture) {
 }
 
 #[test]
-fn evicted_holder_is_fenced_whenever_it_reports() {
+fn evicted_holder_is_fenced_whether_it_reports_before_or_after_recovery_ends() {
     let (old, sources) = after(evict_holder);
     let report = told(&old, V);
     for from in &sources {
@@ -376,7 +376,7 @@ fn evicted_holder_is_fenced_after_it_has_renewed_its_attachment() {
 }
 
 #[test]
-fn late_holder_brings_back_an_eviction_that_no_device_knows() {
+fn late_holder_report_restores_an_eviction_that_no_device_recorded() {
     let (old, [nothing, before, _]) = after(evict_holder);
     let unmarked = VolumeReport {
         descriptor: told(&Fixture(before), V).descriptor,
@@ -390,7 +390,7 @@ fn late_holder_brings_back_an_eviction_that_no_device_knows() {
 }
 
 #[test]
-fn recovered_eviction_spares_a_later_holder() {
+fn recovered_eviction_does_not_fence_a_later_holder() {
     let (mut old, sources) = after(evict_holder);
     let descriptor = told(&old, V).descriptor;
     old.apply(attach("v", 3, true)).unwrap();
@@ -404,7 +404,7 @@ fn recovered_eviction_spares_a_later_holder() {
 }
 
 #[test]
-fn planted_bugs_hide_an_interrupted_operation() {
+fn interrupted_operation_is_reported_after_recovery_unless_a_bug_is_injected() {
     let cases: [(Planted, Step); 2] = [
         (Planted::ImportNotRecovered, begin_restore),
         (Planted::LossesNotReported, raise_replicas),

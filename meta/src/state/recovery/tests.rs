@@ -153,7 +153,7 @@ fn recovery_takes_newest_state_in_any_order_and_raises_all_counters() {
 }
 
 #[test]
-fn a_grown_volume_needs_its_new_groups_and_a_late_holder_brings_back_a_lost_growth() {
+fn grown_volume_needs_all_groups_reported_and_a_late_holder_restores_a_lost_resize() {
     let mut old = cluster();
     let small = old.replica(V);
     old.grow(96 * GIB);
@@ -175,7 +175,7 @@ fn a_grown_volume_needs_its_new_groups_and_a_late_holder_brings_back_a_lost_grow
 }
 
 #[test]
-fn a_late_replica_of_a_lost_growth_is_kept_when_the_volume_grows_again() {
+fn late_replica_from_a_lost_resize_is_kept_when_the_volume_grows_again() {
     let mut old = cluster();
     let small = old.replica(V);
     old.grow(96 * GIB);
@@ -194,7 +194,7 @@ fn a_late_replica_of_a_lost_growth_is_kept_when_the_volume_grows_again() {
 }
 
 #[test]
-fn another_cluster_or_a_clock_that_is_behind_is_refused() {
+fn recovery_is_refused_for_another_cluster_or_with_a_clock_that_is_behind() {
     let old = recovered(&cluster().0, 10).0;
     let refused = |restart| old.clone().recover(restart).unwrap_err().code;
     assert_eq!(refused(restart(9)), Code::InvalidArgument);
@@ -276,7 +276,7 @@ fn recovery_ignores_members_without_a_replica() {
 }
 
 #[test]
-fn late_replica_after_accepted_loss_is_not_filled_until_operator_discards_it() {
+fn replica_returning_after_accepted_loss_cannot_rejoin_until_an_operator_discards_it() {
     let replica = cluster().replica(V);
     let mut new = recovered(&State::default(), 10);
     new.hear(&[1], &[&replica]);
@@ -360,7 +360,7 @@ fn live_holder_stays_even_if_it_reports_after_recovery_ends() {
 }
 
 #[test]
-fn holder_stays_even_if_it_never_received_its_last_grant() {
+fn holder_survives_recovery_even_if_it_missed_its_last_attach_response() {
     let mut old = cluster();
     let replica = old.replica(V);
     old.apply(attach("v", 1, true)).unwrap();
@@ -392,7 +392,7 @@ fn holder_stays_even_if_it_never_received_its_last_grant() {
 }
 
 #[test]
-fn the_last_grant_of_a_backup_does_not_count_against_a_later_one() {
+fn holder_recorded_in_the_backup_is_refused_if_devices_know_a_later_generation() {
     let mut old = cluster();
     let former = old.replica(V);
     old.apply(attach("v", 1, true)).unwrap();
@@ -403,7 +403,7 @@ fn the_last_grant_of_a_backup_does_not_count_against_a_later_one() {
 }
 
 #[test]
-fn a_name_goes_to_the_newest_volume_even_if_that_is_not_served() {
+fn recovery_gives_a_duplicate_name_to_the_newest_volume_even_if_it_is_unavailable() {
     let mut old = Fixture::new(3);
     old.apply(create("v", GIB)).unwrap();
     let mut new = recovered(&old.0, 10);
@@ -422,7 +422,7 @@ fn a_name_goes_to_the_newest_volume_even_if_that_is_not_served() {
 }
 
 #[test]
-fn replicas_are_not_equal_until_they_know_the_size() {
+fn replicas_count_as_unequal_after_a_resize_until_a_holder_applies_it() {
     let mut old = cluster();
     for is_told in [false, true] {
         old.apply(attach("v", 1, false)).unwrap();
@@ -456,7 +456,7 @@ fn lock_many(fixture: &mut Fixture, count: u64) {
 }
 
 #[test]
-fn no_lock_gets_shorter_and_a_locked_volume_is_not_discarded() {
+fn recovery_shortens_no_snapshot_lock_and_refuses_to_discard_a_locked_volume() {
     let mut old = cluster();
     let backup = old.0.clone();
     lock_many(&mut old, 20);
@@ -539,7 +539,7 @@ fn recovery_revives_no_expired_lock() {
 }
 
 #[test]
-fn a_recovery_keeps_the_wrapping_that_a_rekey_after_the_backup_has_replaced() {
+fn recovery_keeps_the_former_wrapped_key_of_a_volume_rekeyed_after_the_backup() {
     let key = |byte| VolumeKey {
         kek: "k".into(),
         wrapped: vec![byte],
@@ -560,7 +560,7 @@ fn a_recovery_keeps_the_wrapping_that_a_rekey_after_the_backup_has_replaced() {
 }
 
 #[test]
-fn an_operator_accepts_no_loss_of_a_locked_snapshot_and_deletes_no_origin_of_one() {
+fn operator_cannot_accept_loss_of_a_locked_snapshot_or_delete_its_origin_in_recovery() {
     let mut old = with_locks(0);
     old.apply(principal("eve", 100, &[Role::Operator])).unwrap();
     let base = old.take(V, "base");
@@ -661,7 +661,7 @@ fn largest_volume_record_is_recovered_from_its_descriptor() {
 }
 
 #[test]
-fn only_unrevoked_keys_return_and_only_until_recovery_ends() {
+fn recovery_readmits_only_unrevoked_keys_and_only_until_it_finishes() {
     let mut old = State::default();
     old.trust.revoke([Fingerprint([1; 32])]);
     let mut new = recovered(&old, 10);
@@ -733,7 +733,7 @@ fn snapshots_and_origins_are_recovered_and_no_layer_number_is_reused() {
 }
 
 #[test]
-fn clone_or_late_holder_proves_a_commit_unknown_to_devices() {
+fn snapshot_unknown_to_devices_is_recovered_from_a_clone_or_a_late_holder_report() {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     let mut open = told(&old, V);
@@ -794,7 +794,7 @@ fn layer_numbers_rise_above_those_of_an_earlier_recovery() {
 }
 
 #[test]
-fn a_restored_volume_keeps_its_name_against_a_newer_one_of_the_backup() {
+fn volume_restored_from_trash_keeps_its_name_over_a_newer_volume_in_the_backup() {
     let mut old = cluster();
     old.apply(trash("v", true)).unwrap();
     old.apply(create("v", GIB)).unwrap();
@@ -864,7 +864,7 @@ fn accepted_loss_does_not_promote_joining_replica_to_in_sync() {
 }
 
 #[test]
-fn a_volume_with_snapshots_waits_for_a_member_that_no_holder_could_eject() {
+fn recovery_of_a_volume_with_snapshots_needs_both_remaining_in_sync_replicas() {
     let mut old = cluster();
     old.configure(1, 1, &[1, 2], &[]).unwrap();
     let plain = told(&old, V);
@@ -879,7 +879,7 @@ fn a_volume_with_snapshots_waits_for_a_member_that_no_holder_could_eject() {
 }
 
 #[test]
-fn replica_that_awaited_a_search_for_discarded_writes_is_kept_through_a_recovery() {
+fn recovery_keeps_a_replica_that_is_not_yet_checked_for_discarded_writes() {
     let mut old = cluster();
     let early = old.replica(V);
     let end = WaitEnd {

@@ -161,7 +161,7 @@ fn spare_must_be_healthy_new_to_group_and_in_separate_failure_domain() {
 }
 
 #[test]
-fn rescue_set_members_stay_listed_until_quorum_returns() {
+fn lost_member_of_the_last_quorum_stays_listed_until_the_group_regains_quorum() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {

@@ -43,7 +43,7 @@ fn state_machine_accepts_unknown_time_zone() {
 }
 
 #[test]
-fn a_schedule_for_all_volumes_covers_later_ones_but_no_incomplete_ones() {
+fn schedule_for_all_volumes_covers_new_volumes_but_not_incomplete_copies() {
     let mut fixture = Fixture::new(3);
     fixture.apply(set_nightly("Europe/Berlin")).unwrap();
     for name in ["v", "w.copying"] {

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_setting_is_in_the_descriptor_and_in_a_snapshot() {
+    fn changed_compression_setting_is_stored_in_the_descriptor_and_the_encoded_state() {
         let mut fixture = cluster();
         fixture.apply(volume(Compression::Auto)).unwrap();
         let descriptor = |state: &State| state.descriptor(VolumeId(1), &ClusterKey([1; 32]).root()).unwrap();

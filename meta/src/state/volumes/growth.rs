@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_groups_follows_the_devices() {
+    fn number_of_groups_per_volume_depends_on_device_capacity() {
         let groups = |capacities: &[u64], size| volume_on(capacities, size).0.groups_of(V).count();
         assert_eq!(groups(&[2 * GIB; 3], GIB), 16);
         assert_eq!(groups(&[2048 * GIB; 3], 100 * GIB), 2);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growth_adds_groups_on_living_devices_or_changes_nothing() {
+    fn resize_places_new_groups_on_live_devices_or_is_refused_without_change() {
         let mut fixture = volume_on(&[2 * GIB; 4], 4096);
         let first = fixture.0.groups_of(V).next().unwrap().1.clone();
         fixture.apply(grow(CHUNK_BYTES, &[1, 2, 3])).unwrap();

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn key_commands_are_idempotent_and_late_ones_undo_nothing() {
+    fn key_commands_are_idempotent_and_stale_ones_are_refused() {
         let mut fixture = held(encrypted("a"));
         let events = fixture.0.last_event();
         for _ in 0..2 {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_wrappings_are_bounded() {
+    fn kek_names_and_wrapped_key_sizes_are_validated() {
         for name in ["", "../a", &"a".repeat(KEK_NAME_BYTES_MAX + 1)] {
             assert_eq!(Fixture::new(3).refused(encrypted(name)), Code::InvalidArgument);
         }

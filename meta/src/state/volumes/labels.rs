@@ -362,7 +362,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn notes_are_bounded_and_the_largest_ones_leave_room_in_the_descriptor() {
+    fn labels_and_schedules_are_validated_and_maximal_labels_fit_in_the_descriptor() {
         let mut fixture = Fixture::new(3);
         fixture.apply(create("v", GIB)).unwrap();
         let label =

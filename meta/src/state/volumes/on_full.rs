@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_with_auto_follows_its_profile() {
+    fn on_full_auto_inherits_the_setting_of_the_profile() {
         let mut state = with_nodes(Default::default(), 3);
         apply(&mut state, gold(OnFull::Wait)).unwrap();
         apply(&mut state, volume("follows", OnFull::Auto)).unwrap();

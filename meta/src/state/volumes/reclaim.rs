@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn reclaim_plan_picks_oldest_needed_volumes_or_none_if_insufficient() {
+    fn reclaim_picks_the_oldest_deleted_volumes_needed_or_none_if_they_do_not_suffice() {
         let mut fixture = cluster(&[("b/x", 4), ("a/manual", 1), ("a/x", 1), ("a/y", 3), ("a/z", 2)]);
         fixture.apply(trash("a/manual", false)).unwrap();
         for name in ["b/x", "a/x", "a/y", "a/z"] {
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_or_a_recovery_protects_a_volume() {
+    fn volume_restored_from_trash_or_found_by_recovery_is_not_reclaimed() {
         let mut fixture = cluster(&[("a/x", 8)]);
         let new = demand(volume("a/new", 1));
         fixture.apply(retain("a/x")).unwrap();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usable_or_locked_snapshot_protects_a_volume() {
+    fn deleted_volume_with_a_manual_or_locked_snapshot_is_not_reclaimed() {
         for is_locked in [false, true] {
             let mut fixture = cluster(&[("a/x", 8)]);
             let mut take = fixture.ready(V, "s");
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_only_deleted_clones_retain_is_purged_after_them() {
+    fn deleted_origin_is_reclaimed_after_its_deleted_clones() {
         let mut fixture = cluster(&[("a/x", 4)]);
         let layer = fixture.take(V, "s");
         let head = CloneHead {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_evicts_oldest_deleted_clone() {
+    fn oldest_deleted_clone_is_reclaimed_when_the_snapshot_limit_is_reached() {
         let mut fixture = Fixture::with_volume();
         fixture.apply(create("unrelated", GIB)).unwrap();
         fixture.apply(retain("unrelated")).unwrap();

@@ -361,7 +361,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn when_unused_evicts_only_the_guest_that_was_believed_dead() {
+    fn delete_when_unused_evicts_only_the_guest_that_was_believed_dead() {
         let mut fixture = Fixture::with_volume();
         fixture.apply(attach("v", 1, false)).unwrap();
         let turn = fixture.0.volumes[&V].guests.turn;
@@ -388,7 +388,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_purge_leaves_the_name_to_its_new_owner() {
+    fn purging_a_trashed_volume_does_not_affect_a_new_volume_of_the_same_name() {
         let (mut fixture, purge) = replaced();
         fixture.apply(purge).unwrap();
         assert!(fixture.0.is_deleted(VolumeId(1)));
@@ -396,7 +396,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_late_purge_spares_a_restored_volume() {
+    fn purge_is_refused_once_the_volume_is_restored_from_the_trash() {
         let (mut fixture, purge) = replaced();
         let restore = |name| RestoreVolume { volume: FIRST, name };
         assert_eq!(fixture.refused(restore(None)), Code::NameTaken);

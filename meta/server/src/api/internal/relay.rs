@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_fills_only_its_own_share_of_a_batch() {
+    fn each_sender_is_limited_to_its_share_of_a_relay_batch() {
         let mut batch = Batch::default();
         let mut flood = |key, bytes| (0..5000).filter(|_| batch.admit(Fingerprint([key; 32]), bytes)).count();
         assert_eq!(

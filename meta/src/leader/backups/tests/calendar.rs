@@ -66,7 +66,7 @@ fn expiring(days: u64) -> admin::Schedule {
 }
 
 #[test]
-fn a_backup_starts_only_in_its_window_and_once() {
+fn scheduled_backup_starts_once_per_window_and_never_outside_it() {
     let mut leader = Leader::with_schedule(1, &nightly());
     assert_eq!(leader.pass(START - 1), NONE);
     assert_eq!(leader.pass(1), [1]);
@@ -79,7 +79,7 @@ fn a_backup_starts_only_in_its_window_and_once() {
 }
 
 #[test]
-fn a_window_keeps_the_queue_short() {
+fn number_of_backups_queued_in_a_window_is_limited_per_mover() {
     let mut leader = Leader::with_schedule(100, &nightly());
     leader.pass(START);
     (0..5).for_each(|_| drop(leader.pass(1000)));
@@ -88,7 +88,7 @@ fn a_window_keeps_the_queue_short() {
 }
 
 #[test]
-fn a_queued_backup_follows_a_corrected_or_removed_schedule() {
+fn queued_backup_uses_the_current_retention_after_its_schedule_is_changed_or_removed() {
     let mut leader = Leader::with_schedule(1, &nightly());
     assert_eq!(leader.pass(START), [1]);
     leader.apply(set(&admin::Schedule { keep: 30, ..nightly() })).unwrap();
@@ -157,7 +157,7 @@ fn the_backups_of_a_volume_expire_only_after_it_has_left_the_trash() {
 }
 
 #[test]
-fn a_job_that_was_queued_before_the_deletion_neither_drops_all_nor_ends_the_expiry() {
+fn job_queued_before_volume_deletion_neither_expires_its_backups_nor_cancels_expiry() {
     let mut leader = Leader::after_first_night(&expiring(30));
     let job = leader.upkeep_at(10 * DAY).unwrap();
     leader.delete();

@@ -58,7 +58,7 @@ fn by_label() -> GroupBy {
 }
 
 #[test]
-fn a_set_is_backed_up_entirely_once_in_each_interval() {
+fn all_volumes_of_a_changed_set_are_backed_up_together_once_per_interval() {
     let mut leader = Leader::with_sets(4, 3, by_label());
     assert_eq!(leader.run_sets(0, 9), [vec![1, 2, 3], vec![4]]);
     assert!(leader.run_sets(2 * HOUR, 9).is_empty());
@@ -108,7 +108,7 @@ fn a_set_that_is_too_large_fails_instead_of_being_split() {
 }
 
 #[test]
-fn a_domain_that_is_shut_off_keeps_its_set_and_its_xml_until_its_volumes_are_deleted() {
+fn vm_definition_and_backup_set_are_kept_until_the_vm_volumes_are_deleted() {
     let mut leader = Leader::with_sets(3, 0, GroupBy::Domain);
     let note = |xml: &str| NoteDomain {
         key: (String::new(), Family([7; 16])),
@@ -135,7 +135,7 @@ fn a_domain_that_is_shut_off_keeps_its_set_and_its_xml_until_its_volumes_are_del
 }
 
 #[test]
-fn only_its_own_host_describes_a_domain_and_a_host_without_a_response_only_delays_it() {
+fn vm_xml_is_accepted_only_from_its_host_and_the_request_times_out() {
     let export = ExportId([3; 16]);
     let mut leader = Leader::with_sets(1, 0, GroupBy::Domain);
     let guests = &mut leader.fixture.0.volumes.get_mut(&V).unwrap().guests;

@@ -186,7 +186,7 @@ fn balancing_keeps_rack_separation_and_reports_it() {
 }
 
 #[test]
-fn a_drained_member_without_a_target_does_not_hold_up_another() {
+fn draining_replica_without_a_target_does_not_block_the_drain_of_another() {
     let volume = CreateVolume {
         settings: VolumeSettings {
             spread: Spread::Rack,
@@ -212,7 +212,7 @@ fn a_drained_member_without_a_target_does_not_hold_up_another() {
 }
 
 #[test]
-fn only_a_clear_rise_of_the_capacity_is_logged_as_growth() {
+fn device_grown_event_is_logged_only_for_a_significant_capacity_increase() {
     let mut story = Story::filled(&["a", "b", "c"], 1);
     for (capacity_bytes, events) in [(TIB + GIB, 0), (2 * TIB, 1), (2 * TIB, 1), (TIB, 1)] {
         let mut report = Story::uses(1, 0);
@@ -241,7 +241,7 @@ fn replicas_that_have_moved_away_count_as_writable_until_they_are_freed() {
 }
 
 #[test]
-fn replicas_leave_closed_device_despite_weights_and_do_not_return() {
+fn replicas_move_off_nearly_full_devices_despite_weights_and_do_not_move_back() {
     let mut story = Story::filled(&[""; 3], 29);
     assert_eq!(story.fixture.refused(create("w", GIB)), Code::NoSpace);
     story.add("");
@@ -309,7 +309,7 @@ fn ejected_replica_on_full_device_is_rebuilt_once_a_target_exists() {
 }
 
 #[test]
-fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
+fn volume_stays_on_hdd_or_ssd_until_its_profile_selects_another_medium() {
     let mut story = Story::filled(&[""; 3], 8);
     (0..3).for_each(|_| story.add(""));
     (1..=6).for_each(|number| story.set(number, 100, Some(if number < 4 { Medium::Hdd } else { Medium::Ssd })));
@@ -358,7 +358,7 @@ fn a_volume_stays_on_its_medium_until_its_profile_names_another() {
 }
 
 #[test]
-fn forecast_follows_typical_daily_growth() {
+fn days_until_full_forecast_ignores_a_one_day_usage_spike() {
     let mut state = Fixture::new(1).0;
     let forecasts = Vec::from_iter((1..).zip([10, 20, 30, 700, 710]).map(|(day, gib)| {
         let time_ms = day * 86_400_000;
@@ -445,19 +445,19 @@ fn the_unwritten_groups_of_a_thin_volume_spread_over_new_devices() {
 }
 
 #[test]
-fn empty_replicas_move_without_taking_the_slots_of_devices() {
+fn empty_replicas_are_exempt_from_the_per_device_move_limit() {
     let mut story = Story::thin_and_grown(2 * TIB, |_| 0);
     let at_once = (0..30).map(|_| story.move_for_a_second()).max().unwrap();
     assert!(at_once >= 24, "{at_once}");
 }
 
 #[test]
-fn empty_replicas_stay_where_they_cannot_fill_a_device() {
+fn empty_replicas_are_not_rebalanced_if_they_cannot_overfill_their_device() {
     assert_eq!(Story::thin_and_grown(TIB / 2, |_| 0).settle_thin(|_| 0), 0);
 }
 
 #[test]
-fn free_space_is_expected_only_while_a_move_can_create_it() {
+fn full_device_expects_free_space_only_while_rebalancing_has_a_target() {
     let mut story = Story::filled(&["a", "b", "c"], 31);
     story.pass(15);
     assert!(story.room().iter().all(|room| *room == Room::Exhausted));

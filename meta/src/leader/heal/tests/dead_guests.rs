@@ -47,7 +47,7 @@ impl Story {
 }
 
 #[test]
-fn a_guest_dies_with_its_holder_and_a_repair_worker_does_not_prolong_that() {
+fn guest_is_declared_dead_after_holder_timeout_even_if_a_repair_worker_attaches() {
     let (mut story, generation) = Story::with_device();
     assert!(!story.is_dead_after(3 * DEAD_AFTER_S, Some(generation)));
     assert!(!story.is_dead_after(DEAD_AFTER_S - 2, None));
@@ -57,7 +57,7 @@ fn a_guest_dies_with_its_holder_and_a_repair_worker_does_not_prolong_that() {
 }
 
 #[test]
-fn dead_guest_timer_without_holder_runs_from_release_or_election_despite_probes() {
+fn dead_guest_timer_starts_at_detach_or_election_and_is_not_reset_by_probes() {
     let (mut story, generation) = Story::with_device();
     assert!(!story.is_dead_after(2 * DEAD_AFTER_S, Some(generation)));
     story.detach(true);
@@ -127,13 +127,13 @@ const CONFIRM_S: u64 = GUEST_CONFIRM_MS / 1000;
 const SILENCE_S: u64 = GUEST_SILENCE_MS / 1000;
 
 #[test]
-fn a_guest_lives_while_its_export_reaches_only_the_devices() {
+fn guest_counts_as_alive_while_its_export_pings_devices_but_not_the_leader() {
     let (mut story, _) = Story::with_old_guest();
     assert_eq!(story.contest(Story::ping), (Liveness::Alive, CONFIRM_S));
 }
 
 #[test]
-fn a_frozen_export_loses_the_disk_to_a_vm_although_its_connections_stay_open() {
+fn guest_of_a_hung_export_is_dead_for_a_competing_claim_despite_open_connections() {
     let (mut story, generation) = Story::with_old_guest();
     let finding = story.contest(|story| {
         story.held(generation);
@@ -147,7 +147,7 @@ fn a_frozen_export_loses_the_disk_to_a_vm_although_its_connections_stay_open() {
 }
 
 #[test]
-fn a_new_leader_waits_for_the_full_time() {
+fn new_leader_waits_the_full_timeout_before_declaring_a_guest_dead() {
     let (mut story, generation) = Story::with_old_guest();
     assert!(!story.is_dead_after(DEAD_AFTER_S, Some(generation)));
     story.view.reset(story.now);
@@ -159,7 +159,7 @@ fn a_new_leader_waits_for_the_full_time() {
 }
 
 #[test]
-fn a_process_lives_without_a_holder_until_its_export_reports_its_end() {
+fn detached_guest_counts_as_alive_until_its_export_reports_its_exit() {
     let (mut story, _) = Story::with_old_guest();
     story.detach(true);
     story.pass(2 * DEAD_AFTER_S);
@@ -179,7 +179,7 @@ fn a_process_lives_without_a_holder_until_its_export_reports_its_end() {
 }
 
 #[test]
-fn no_guest_dies_while_its_devices_are_cut_off_from_the_leader() {
+fn guest_is_not_declared_dead_while_the_leader_cannot_reach_its_devices() {
     let (mut story, _) = Story::with_old_guest();
     story.alive = vec![3, 4, 5];
     story.settings.rebuild_after *= 10;
@@ -188,7 +188,7 @@ fn no_guest_dies_while_its_devices_are_cut_off_from_the_leader() {
 
 /// The source of a migration has left, and its target never claims the volume.
 #[test]
-fn only_the_next_migration_waits_for_a_follower_and_not_forever() {
+fn only_a_claim_by_the_same_vm_waits_for_a_pending_migration_up_to_a_timeout() {
     let mut story = Story::new();
     let claim = |device: u8, family: u8, kind, turn| Claim {
         run: ClientId([device; 16]),

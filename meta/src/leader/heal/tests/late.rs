@@ -76,7 +76,7 @@ fn drops(story: &mut Story, number: u8) -> bool {
 }
 
 #[test]
-fn late_returning_device_rejoins_once_if_blocks_may_be_lost() {
+fn replaced_device_that_returns_rejoins_once_if_the_group_has_lost_blocks() {
     let mut story = with_one_back();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3), "it may have what the others have lost");
@@ -116,7 +116,7 @@ fn late_replica_is_dropped_only_when_no_block_is_lost() {
 }
 
 #[test]
-fn drained_device_keeps_replica_until_compared_with_group_that_lost_blocks() {
+fn drained_device_keeps_its_replica_and_rejoins_if_the_group_has_lost_blocks() {
     let mut story = with_one_back();
     let device = device(3);
     let drain = true;
@@ -158,7 +158,7 @@ fn new_leader_keeps_possibly_needed_replicas_until_damage_reports_arrive() {
 }
 
 #[test]
-fn new_leader_moves_no_replica_back_for_an_unresponsive_member() {
+fn new_leader_keeps_but_does_not_readmit_an_old_replica_while_a_member_is_silent() {
     let mut story = with_one_back();
     story.dies(1);
     story.view.reset(story.now);
@@ -202,7 +202,7 @@ fn a_late_replica_is_kept_until_each_member_has_sent_a_heartbeat() {
 }
 
 #[test]
-fn a_member_that_was_compared_once_is_compared_again_after_its_own_outage() {
+fn replica_replaced_during_its_outage_is_kept_while_the_group_has_lost_blocks() {
     let mut story = with_one_back();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3));
@@ -241,7 +241,7 @@ fn report_usage(story: &mut Story, number: u8, used_gib: u64, replica_gib: Optio
 }
 
 #[test]
-fn a_former_member_is_a_spare_if_its_old_replica_leaves_room_for_the_rest() {
+fn former_member_is_chosen_as_spare_if_its_old_replica_plus_free_space_suffices() {
     for (kept_gib, expected) in [(Some(600), 3), (Some(100), 4), (None, 4)] {
         let mut story = with_one_back();
         story.dies(4);

@@ -103,7 +103,7 @@ fn cancelled_drain_leaves_replicas_in_place() {
 
 /// Device 1 was away when device 4 was ready to take the place of 2, which was needed still.
 #[test]
-fn outgoing_replica_is_tracked_while_group_has_one_extra() {
+fn move_stays_recorded_until_the_surplus_replica_leaves_the_group() {
     let mut story = Story::new();
     story.attach(1, false);
     drain(&mut story, 2, true).unwrap();
@@ -289,7 +289,7 @@ fn replica_violating_failure_domains_moves_once_to_free_space() {
 }
 
 #[test]
-fn replicas_ignore_device_that_moves_back_and_forth_and_wait_for_repairs() {
+fn device_flapping_between_racks_triggers_no_replica_moves() {
     let mut story = Story::new();
     in_racks(&mut story);
     story.attach(1, false);
@@ -319,7 +319,7 @@ fn replicas_are_spread_while_a_node_stays_drained_indefinitely() {
 }
 
 #[test]
-fn pending_move_restarts_repair_worker_that_considered_itself_done() {
+fn repair_task_is_reissued_if_the_worker_detaches_with_a_move_pending() {
     let mut story = Story::new();
     drain(&mut story, 2, true).unwrap();
     story.pass(3);
@@ -461,7 +461,7 @@ fn hear_refuses(story: &mut Story, refuses: bool) {
 }
 
 #[test]
-fn refusing_replica_that_cannot_be_ejected_moves_while_holder_reports_it() {
+fn replica_needed_for_quorum_is_moved_only_while_reported_as_refusing_writes() {
     let mut story = held_pair();
     let mut moving_after = |refuses| {
         hear_refuses(&mut story, refuses);
@@ -508,7 +508,7 @@ fn lost_replica_returning_before_replacement_stays_a_member() {
 
 /// The replica that leaves can't be exchanged: of those that would be in sync then too few answer.
 #[test]
-fn lost_unejectable_replica_is_replaced_before_draining_one() {
+fn lost_replica_needed_for_quorum_is_replaced_before_a_draining_replica() {
     let mut story = Story::of(CreateVolume {
         settings: VolumeSettings {
             replicas: 2,

@@ -115,7 +115,7 @@ fn member_missing_blocks_is_not_a_healthy_replica() {
 }
 
 #[test]
-fn a_report_from_before_its_admission_does_not_count_against_a_member() {
+fn rejoined_replica_is_not_counted_as_degraded_by_an_outdated_report() {
     let mut story = without_3();
     story.alive.push(3);
     story.pass_with(None, 1);

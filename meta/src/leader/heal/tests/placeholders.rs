@@ -23,7 +23,7 @@ fn created_short() -> (Story, GroupId) {
 }
 
 #[test]
-fn first_returning_device_gets_missing_replica_immediately() {
+fn volume_created_degraded_is_rebuilt_on_the_first_device_that_returns() {
     for returns in [4, 5] {
         let (mut story, id) = created_short();
         story.alive.push(returns);

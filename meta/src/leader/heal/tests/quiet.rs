@@ -100,7 +100,7 @@ impl Story {
 }
 
 #[test]
-fn new_leader_with_lost_responses_fences_nobody() {
+fn lost_heartbeat_responses_after_leader_change_do_not_fence_a_live_holder() {
     let is_fenced = |planted| {
         let mut story = Story::new();
         let mut sender = HeldSender::default();
@@ -124,7 +124,7 @@ fn new_leader_with_lost_responses_fences_nobody() {
 }
 
 #[test]
-fn list_is_sent_once_in_pages_then_as_deltas() {
+fn heartbeats_send_the_attachment_list_once_in_pages_and_then_as_deltas() {
     let mut story = Story::with_held(10);
     let mut sender = HeldSender::default();
     let last = HELD_VOLUMES_MAX as u64 + 10;
@@ -144,7 +144,7 @@ fn list_is_sent_once_in_pages_then_as_deltas() {
 
 proptest! {
     #[test]
-    fn lost_late_and_repeated_heartbeats_hide_no_attachment(steps in prop::collection::vec((0..7, 1..99usize), 0..80)) {
+    fn leader_misses_no_attachment_despite_lost_late_or_duplicate_heartbeats(steps in prop::collection::vec((0..7, 1..99usize), 0..80)) {
         let state = State::default();
         let mut view = Observations::default();
         let mut sender = HeldSender::default();
@@ -179,7 +179,7 @@ proptest! {
 }
 
 #[test]
-fn only_an_equal_digest_shows_that_a_guest_lives() {
+fn only_a_matching_attachment_digest_keeps_a_guest_alive() {
     let mut story = Story::with_held(1);
     story.pass_with_digest(1, 200);
     story.pass_with_digest(2, 55);
@@ -190,7 +190,7 @@ fn only_an_equal_digest_shows_that_a_guest_lives() {
 }
 
 #[test]
-fn a_digest_does_not_hide_a_dead_guest_if_dead_after_is_short() {
+fn dead_guest_is_detected_with_digest_reports_and_a_short_dead_after_setting() {
     let mut story = Story::with_held(1);
     let dead_after_ms = COMMAND_SILENCE_MS / 2;
     let settings = ChangeSettings {
@@ -205,7 +205,7 @@ fn a_digest_does_not_hide_a_dead_guest_if_dead_after_is_short() {
 }
 
 #[test]
-fn digest_hides_neither_changes_nor_late_report() {
+fn attachment_digest_excludes_volumes_that_are_unhealthy_or_have_changed() {
     let mut story = Story::with_held(2);
     let sum = |story: &mut Story| story.view.handle_digest("", CLIENT, 0, story.now);
     story.report(None, 0);
@@ -222,7 +222,7 @@ fn digest_hides_neither_changes_nor_late_report() {
 }
 
 #[test]
-fn a_digest_does_not_hide_the_new_key_of_a_node() {
+fn node_key_rotation_invalidates_the_attachment_digest() {
     use crate::state::access::tests::{cluster, rotate};
     let mut story = Story::new();
     story.fixture.0 = cluster();

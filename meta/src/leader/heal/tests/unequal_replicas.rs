@@ -98,7 +98,7 @@ fn new_leader_knows_of_unequal_replicas() {
 }
 
 #[test]
-fn revoked_holder_is_fenced_although_a_member_is_offline() {
+fn revoked_holder_gets_a_repair_worker_to_fence_it_even_with_a_replica_offline() {
     use crate::state::access::tests::{apply, principal, revoke};
     let mut story = Story::new();
     story.dies(2);

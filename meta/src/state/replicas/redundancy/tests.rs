@@ -152,7 +152,7 @@ fn replica_increase_can_be_reverted_without_holder() {
 }
 
 #[test]
-fn only_the_last_holder_confirms_and_only_the_announcement_that_it_has_seen() {
+fn quorum_change_is_confirmed_only_by_the_current_holder_for_the_current_revision() {
     let mut fixture = attached(1);
     fixture.apply(set(2)).unwrap();
     let early = confirmation(&fixture);
@@ -169,7 +169,7 @@ fn only_the_last_holder_confirms_and_only_the_announcement_that_it_has_seen() {
 }
 
 #[test]
-fn a_release_confirms_only_with_equal_replicas() {
+fn detach_confirms_a_replica_reduction_only_if_replicas_are_equal() {
     for are_equal in [false, true] {
         let mut fixture = attached(3);
         fixture.apply(set(1)).unwrap();
@@ -243,7 +243,7 @@ fn lock_blocks_every_way_to_reduce_replicas() {
 }
 
 #[test]
-fn a_volume_follows_its_profile() {
+fn volume_replica_count_tracks_changes_to_its_profile() {
     let assignment = || update("v", |it| it.settings.profile = Some("p".into()));
     let mut fixture = attached(1);
     fixture.apply(profile(2)).unwrap();
@@ -254,7 +254,7 @@ fn a_volume_follows_its_profile() {
 }
 
 #[test]
-fn nothing_is_lowered_before_the_replicas_are_verified() {
+fn replica_count_is_not_reduced_before_the_replicas_are_verified() {
     for planted in [Planted::Nothing, Planted::LowerUnverified] {
         let mut fixture = attached(3);
         fixture.0.planted = planted;
@@ -272,7 +272,7 @@ fn nothing_is_lowered_before_the_replicas_are_verified() {
 }
 
 #[test]
-fn a_verification_counts_only_for_its_request_and_its_members() {
+fn replica_verification_is_refused_if_the_request_or_membership_has_changed() {
     let mut fixture = attached(3);
     fixture.apply(set(2)).unwrap();
     let earlier = verification(&fixture);
@@ -296,7 +296,7 @@ fn announced_without_first() -> Fixture {
 }
 
 #[test]
-fn a_member_that_is_admitted_after_the_verification_withdraws_the_announcement() {
+fn member_joining_after_verification_makes_a_replica_reduction_verify_again() {
     let mut fixture = announced_without_first();
     admit(&mut fixture, device(1));
     confirm(&mut fixture);
@@ -307,7 +307,7 @@ fn a_member_that_is_admitted_after_the_verification_withdraws_the_announcement()
 }
 
 #[test]
-fn the_confirmation_of_a_lowering_removes_an_unverified_joiner() {
+fn confirming_a_replica_reduction_removes_an_unverified_joining_member() {
     let mut fixture = announced_without_first();
     configure(&mut fixture, &[device(2), device(3)], &[device(1)]);
     confirm(&mut fixture);
@@ -315,7 +315,7 @@ fn the_confirmation_of_a_lowering_removes_an_unverified_joiner() {
 }
 
 #[test]
-fn taking_back_a_raise_verifies_the_replicas_once_one_was_added() {
+fn reverting_a_replica_increase_needs_verification_once_a_replica_was_added() {
     let mut fixture = being_raised().fixture;
     let spare = group(&fixture).rebuilding[0];
     admit(&mut fixture, spare);
@@ -350,7 +350,7 @@ fn reasons(rig: &Rig) -> Vec<&'static str> {
 }
 
 #[test]
-fn the_leader_announces_a_lowering_when_each_device_reports_its_replica_intact() {
+fn replica_reduction_proceeds_only_when_every_device_reports_its_replica_intact() {
     let read = |checked_blocks, damaged, intact| VerificationProgress {
         checked_blocks,
         damaged,
@@ -412,7 +412,7 @@ fn moved_only_replica_is_verified_before_the_former_one_is_dropped() {
 }
 
 #[test]
-fn a_lock_cancels_a_lowering_at_each_step() {
+fn snapshot_lock_cancels_a_replica_reduction_at_any_step() {
     let steps: [fn(&mut Fixture); 4] = [
         |it| drop(it.apply(set(1)).unwrap()),
         verify,
@@ -442,7 +442,7 @@ fn a_lock_cancels_a_lowering_at_each_step() {
 }
 
 #[test]
-fn a_lock_of_a_clone_cancels_the_lowering_of_its_origin() {
+fn snapshot_lock_on_a_clone_cancels_a_replica_reduction_of_its_origin() {
     let mut fixture = attached(3);
     let base = fixture.take(V, "base");
     fixture.apply(clone(V, base, "w")).unwrap();
@@ -454,7 +454,7 @@ fn a_lock_of_a_clone_cancels_the_lowering_of_its_origin() {
 }
 
 #[test]
-fn a_lock_keeps_a_replica_that_was_removed_but_not_dropped_yet() {
+fn snapshot_lock_keeps_a_replica_that_was_removed_but_not_yet_deleted() {
     let mut fixture = attached(3);
     let layer = fixture.take(V, "kept");
     fixture.apply(set(1)).unwrap();
@@ -490,7 +490,7 @@ fn recover(planted: Planted, backup: &State, described: &Fixture, second: u64) -
 }
 
 #[test]
-fn a_recovery_cancels_an_unconfirmed_lowering() {
+fn recovery_cancels_an_unconfirmed_replica_reduction() {
     let all = Redundancy {
         replicas: 3,
         write_quorum: 3,
@@ -524,7 +524,7 @@ fn a_recovery_cancels_an_unconfirmed_lowering() {
 }
 
 #[test]
-fn a_recovery_reports_that_it_has_cancelled_a_lowering_during_its_verification() {
+fn recovery_cancels_an_unverified_replica_reduction_and_logs_an_event() {
     let mut old = attached(3);
     old.apply(set(1)).unwrap();
     let cancelled = EventDetails::LoweringCancelledByRecovery {
@@ -539,7 +539,7 @@ fn a_recovery_reports_that_it_has_cancelled_a_lowering_during_its_verification()
 }
 
 #[test]
-fn a_recovery_during_a_raise_keeps_the_added_replica_until_the_members_are_verified() {
+fn recovery_during_a_replica_increase_keeps_the_added_replica_until_verification() {
     let mut old = being_raised().fixture;
     let spare = group(&old).rebuilding[0];
     admit(&mut old, spare);

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_repairs_its_own_version_and_loss_marker_replaces_only_older_versions() {
+    fn copy_repairs_damage_at_the_same_version_and_loss_marker_replaces_only_older_data() {
         let state = |content, g, s| BlockState {
             content,
             version: Version::new(Generation::new(g).unwrap(), Seq::new(s).unwrap()),

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn capability_layout_is_stable_and_fully_signed() {
+    fn capability_encoding_is_stable_and_every_byte_is_signed() {
         let root = ClusterKey([1; 32]).root();
         let cluster = ClusterId([2; 16]);
         let roots = Roots::from(root.public());

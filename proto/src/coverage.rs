@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_has_a_mark_or_a_planted_bug_or_a_reason() {
+    fn each_protocol_rule_has_a_coverage_mark_a_planted_bug_or_an_exemption() {
         let rules = rules();
         let exempt = NOT_SIMULATED.iter().chain(WITHOUT_BRANCH);
         let exempt: BTreeSet<&str> = exempt.flat_map(|(ids, _)| ids.iter().copied()).collect();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_unique() {
+    fn coverage_mark_names_are_unique() {
         let mut names = BTreeSet::new();
         for mark in Mark::ALL {
             assert!(names.insert(mark.name()), "two marks have the name {}", mark.name());

@@ -249,7 +249,7 @@ mod tests {
 
     /// Otherwise an upgrade of the export would give each lost guest a new name.
     #[test]
-    fn names_do_not_change_between_versions() {
+    fn derived_guest_names_are_stable_across_versions() {
         assert_eq!(
             GuestName::of_id("a").to_string(),
             "b282a83e-bf87-ec45-8192-2afb93d92a32"
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_rings_do_not_change_a_position() {
+    fn trailing_unused_virtqueues_do_not_change_the_ring_position() {
         assert_eq!(RingPosition::of(&[0, 0]), None);
         assert_eq!(RingPosition::of(&[0, 7, 0]), RingPosition::of(&[0, 7]));
         assert_ne!(RingPosition::of(&[0, 7]), RingPosition::of(&[7]));

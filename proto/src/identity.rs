@@ -141,7 +141,7 @@ mod tests {
 
     /// Metadata servers of different versions must derive the same identity.
     #[test]
-    fn derivation_is_stable() {
+    fn derived_disk_uuid_and_serial_are_stable_across_versions() {
         let uuid = DiskIdentity::derive(b"").uuid;
         assert_eq!(uuid.to_string(), "e3b0c442-98fc-8c14-9afb-f4c8996fb924");
         assert_eq!(Serial::derive(b"").as_str(), "cairn-e3b0c44298fc1c");

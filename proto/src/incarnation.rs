@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_incarnation_wins_and_is_fully_signed() {
+    fn incarnations_are_ordered_by_time_and_every_byte_of_their_card_is_signed() {
         let incarnation = ClusterIncarnation::at(1 << 32, u32::MAX);
         assert!(incarnation < ClusterIncarnation::at((1 << 32) + 1, 0) && incarnation.0 < 1 << 53);
         let root = SecretKey::from_seed(&[1; 32]);

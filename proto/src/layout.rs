@@ -193,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn groups_partition_the_volume_in_small_parts(a in any_bytes(), b in any_bytes(), wanted in any_bytes()) {
+        fn groups_partition_the_volume_and_have_bounded_size(a in any_bytes(), b in any_bytes(), wanted in any_bytes()) {
             let layout = Layout::choose(a.min(b), wanted);
             let size = a.max(b);
             prop_assert_eq!(Layout::new(layout.stripes().into(), layout.group_bytes()), Some(layout));

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn baseline_refuses_the_levels_of_development_builds() {
+    fn feature_levels_from_before_the_first_release_are_refused() {
         for found in [Level(1), Level(2)] {
             let error = Level::FIRST.check(found, "the device").unwrap_err();
             assert!(error.to_string().contains("before the first release"), "{error}");

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn write_quorum_during_change_follows_in_sync_count_within_bounds() {
+    fn write_quorum_follows_in_sync_count_within_bounds_during_a_quorum_change() {
         let guaranteed = Quorums {
             write_quorum: 3,
             allow_single_replica: false,
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_need_the_lowest_quorum_even_if_less_is_guaranteed() {
+    fn write_quorum_never_drops_below_its_lower_bound_during_a_quorum_change() {
         let guaranteed = Quorums {
             write_quorum: 2,
             allow_single_replica: false,

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changed_or_truncated_page_revokes_nothing() {
+    fn tampered_or_truncated_revocation_list_revokes_no_key() {
         let root = SecretKey::from_seed(&[1; 32]);
         let cluster = ClusterId([2; 16]);
         let keys = [3, 4].map(|byte| Fingerprint([byte; 32]));

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_stays_within_its_chunk() {
+    fn block_range_must_be_non_empty_and_within_one_chunk() {
         let chunk = ChunkIndex(3);
         assert!(BlockRange::new(chunk, 0, 0).is_none());
         assert!(BlockRange::new(chunk, BLOCKS_PER_CHUNK, 1).is_none());

@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_are_described_and_slot_leds_can_be_lit() {
+    fn disk_hardware_is_read_from_sysfs_and_locate_leds_can_be_switched() {
         let sys = tempfile::tempdir().unwrap();
         let ses = "sdb/device/enclosure_device:Slot 03/locate";
         let npem = "nvme0n1/device/device/leds/0000:02:00.0:enclosure:locate/brightness";

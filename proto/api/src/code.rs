@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_distinct_and_round_trip() {
+    fn error_codes_are_distinct_and_round_trip() {
         for code in Code::ALL {
             assert_eq!(Code::from_text(code.as_str()), Some(*code));
         }

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn each_admin_call_has_its_own_request_and_each_field_has_json() {
+    fn admin_rpcs_have_own_request_types_and_all_fields_convert_to_json() {
         let is_admin = |name: &str| name.starts_with("cairn.admin.");
         for service in descriptors().services().filter(|it| is_admin(it.full_name())) {
             for method in service.methods() {

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_exact_to_a_quarter() {
+    fn latency_percentiles_are_accurate_within_25_percent() {
         assert_eq!(Latencies::default().sample(), IoSample::default());
         for slow_us in (3..5000).chain([1 << 31, u32::MAX]) {
             let mut latencies = Latencies::default();

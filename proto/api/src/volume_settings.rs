@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_settings_survive_a_backup_and_follow_the_name_of_its_store() {
+    fn large_volume_settings_round_trip_through_backup_and_use_the_new_store_name() {
         let schedule = |store: &str| Schedule {
             store: Some(store.into()),
             ..Schedule::default()

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_keeps_its_length_when_its_start_is_skipped() {
+    fn time_window_keeps_its_length_when_it_starts_in_a_dst_gap() {
         let berlin = cadence("Europe/Berlin", 120, DAY_MS);
         let start_ms = unix_ms("2026-03-29T01:00:00Z");
         let length_ms = 30 * MINUTE_MS;

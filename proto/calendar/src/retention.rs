@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_year_of_nightly_runs_leaves_the_last_of_each_day_week_and_month() {
+    fn retention_keeps_the_last_nightly_point_of_each_day_week_and_month() {
         let mut rules = TimeRules {
             daily: 3,
             weekly: 2,
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_keeps_its_newest_good_point_or_else_its_newest() {
+    fn retention_keeps_newest_good_point_per_period_or_newest_if_none_is_good() {
         let rules = TimeRules {
             daily: 2,
             ..rules("2026-02-01T00:00:00Z")
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_point_before_a_long_pause_ages_from_the_end_of_the_pause() {
+    fn retention_counts_age_of_last_point_before_a_pause_from_the_end_of_the_pause() {
         let mut rules = TimeRules {
             within_ms: Some(7 * DAY_MS),
             ..rules("2026-01-01T00:00:00Z")

@@ -109,7 +109,7 @@ mod tests {
     use crate::unix_ms;
 
     #[test]
-    fn only_zones_of_the_database_are_found() {
+    fn time_zone_lookup_accepts_only_names_in_the_tz_database() {
         assert_eq!(Zone::named("europe/berlin").unwrap().name(), "Europe/Berlin");
         assert_eq!(Zone::named("").unwrap().name(), "UTC");
         for name in ["Europe/Atlantis", "../../etc/passwd", "Etc/Unknown", "+02:00"] {

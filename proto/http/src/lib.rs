@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_sockets_block_no_client_and_long_request_gets_no_response() {
+    async fn idle_sockets_block_no_client_and_oversized_request_gets_no_response() {
         let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let mut idle = Vec::new();
         for _ in 0..UNAUTHENTICATED_PER_ADDRESS_MAX {

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_series_are_dropped_with_handles_without_scrape() {
+    fn volume_metrics_are_removed_when_their_handles_drop_even_without_a_scrape() {
         let registry = Registry::default();
         let _open = metrics::with_local_recorder(&registry, || {
             let open = metrics::counter!("a_total", "volume" => "open");

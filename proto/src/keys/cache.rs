@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_changes_no_signature_and_no_verdict() {
+    fn signature_cache_does_not_change_signing_or_verification_results() {
         let keys = [1, 2].map(|byte| SecretKey::from_seed(&[byte; 32]));
         let cases = || keys.iter().flat_map(|key| [(key, b"this"), (key, b"that")]);
         let results = || {

@@ -38,7 +38,7 @@ fn replica_serves_only_the_open_generation() {
 }
 
 #[test]
-fn a_seal_fences_at_once_and_serves_only_when_it_is_durable() {
+fn seal_fences_old_holder_immediately_and_admits_new_holder_once_durable() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
     assert_eq!(rules.seal(holder(2)), SealStep::MakeDurable);
@@ -84,7 +84,7 @@ fn seal_waits_for_the_previous_read_grant_to_expire() {
 }
 
 #[test]
-fn a_release_ends_the_grant_and_none_is_given_after_it() {
+fn release_ends_the_read_grant_and_prevents_new_grants() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
     assert!(rules.grant(at(0), holder(1)));
@@ -109,7 +109,7 @@ fn release_by_another_holder_does_not_end_the_grant() {
 }
 
 #[test]
-fn unexpired_grant_also_delays_the_second_next_seal() {
+fn unexpired_read_grant_delays_all_later_seals_until_released() {
     let mut rules = fresh();
     take(&mut rules, at(0), 1);
     assert!(rules.grant(at(0), holder(1)));

@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_certificate_of_a_session_is_accepted_only_on_request() {
+    fn session_certificate_is_accepted_only_where_sessions_are_allowed() {
         let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
         let server = crate::Identity::new(&authority.issue(&Claims::new("node", &[Role::Node]), &[]));
         let claims = Claims {

@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_takes_only_a_valid_key_of_its_own_principal() {
+    fn key_rotation_refuses_revoked_keys_and_keys_of_other_principals() {
         let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
         let [old, new, other] = ["a", "a", "b"].map(|name| authority.issue(&Claims::new(name, &[Role::Node]), &[]));
         let identity = Identity::new(&old);

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_flood_evicts_no_handshake_and_no_other_address() {
+    fn flood_of_idle_connections_evicts_only_idle_connections_of_the_same_address() {
         let mut pending = PendingConnections::default();
         assert_eq!(pending.admit(0, address(0)), None);
         assert!((1..=PLACES).all(|key| pending.admit(key, address(1)).is_none()));

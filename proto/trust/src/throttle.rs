@@ -63,7 +63,7 @@ mod tests {
     const START: Duration = Duration::from_secs(1000);
 
     #[test]
-    fn a_burst_is_followed_by_one_attempt_in_each_interval() {
+    fn throttle_allows_a_burst_then_one_attempt_per_interval() {
         let mut throttle = Throttle::new(2);
         assert_eq!(throttle.charge("a", START), Ok(()));
         for _ in 0..10 {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn throttle_table_is_bounded_and_a_flood_unblocks_no_subject() {
+    fn throttle_table_is_bounded_and_overflow_does_not_reset_a_throttled_subject() {
         let mut throttle = Throttle::new(2);
         for _ in 0..2 {
             assert_eq!(throttle.charge("a", START), Ok(()));

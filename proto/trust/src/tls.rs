@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_of_no_use_without_its_key() {
+    fn handshake_fails_with_a_certificate_but_the_wrong_private_key() {
         let owner = node();
         let thief = node();
         let server = meta(1, 1);

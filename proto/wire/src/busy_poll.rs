@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn short_waits_open_the_window_and_one_long_wait_closes_it() {
+    fn busy_poll_window_grows_with_short_waits_and_resets_after_a_long_wait() {
         let mut poll = BusyPoll::up_to(us(200));
         let now = Time::ZERO;
         assert_eq!(poll.window(now, 1), us(0), "it sleeps until it knows better");

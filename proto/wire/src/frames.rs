@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn direct_buffers_stage_little_more_than_frame_headers() {
+    fn direct_receive_copies_little_more_than_frame_headers() {
         let frames = frames();
         let bytes: Vec<u8> = frames.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
         let mut reader = FrameReader::new(STAGE_BYTES);

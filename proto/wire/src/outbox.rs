@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_counts_as_long_until_its_last_byte_is_written() {
+    fn outbox_reports_a_long_frame_until_its_last_byte_is_written() {
         let frame = |bytes: usize| EncodedFrame {
             head: Bytes::from_static(b"head"),
             data: [Bytes::from(vec![0; bytes])].into_iter().collect(),

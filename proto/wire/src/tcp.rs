@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_small_write_counts_as_a_segment() {
+    fn tcp_segment_counter_counts_each_small_write() {
         use std::io::{Read as _, Write as _};
 
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn backing_file_out_of_sight_is_compared_by_name_unless_it_is_deleted() {
+    fn inaccessible_loop_backing_files_are_compared_by_name_unless_deleted() {
         let sys = Sysfs::new();
         for (name, file) in [
             ("a", "hidden"),

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn file_preallocates_exactly_the_promised_space() {
+    fn preallocation_allocates_the_requested_range_and_keeps_the_file_size() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(64 << 20).unwrap();
         let file = OwnedFd::from(file);

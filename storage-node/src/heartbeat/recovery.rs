@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_have_all_volumes_and_fit_a_request() {
+    fn recovery_report_pages_cover_all_volumes_and_fit_the_request_size_limit() {
         assert_eq!(pages(&[]), [[]]);
         let config = GroupConfig {
             in_sync: vec![DeviceId::default(); 3],

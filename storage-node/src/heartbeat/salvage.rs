@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn save_names_files_by_offset_and_keeps_the_limit() {
+    fn salvaged_writes_are_saved_in_files_named_by_offset_within_the_size_limit() {
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path().join("salvage");
         let found = [FoundWrite {

@@ -154,7 +154,7 @@ mod tests {
     use crate::host::{CompactProgress, ReplicaUsage};
 
     #[test]
-    fn a_compaction_is_done_when_each_replica_has_finished_that_request() {
+    fn compaction_is_reported_done_only_when_all_replicas_finished_the_same_request() {
         let replica = |index, request| {
             let usage = ReplicaUsage {
                 views: vec![ViewUsage {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_reported_until_a_replica_is_gone() {
+    fn usage_report_is_incremental_unless_a_replica_was_removed() {
         let view = ViewUsage {
             view: Layer(0),
             new: 1,

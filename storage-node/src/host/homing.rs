@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn homing_takes_less_time_the_more_guests_write_and_none_beside_a_busy_writer() {
+    fn homing_time_share_drops_to_zero_as_guest_write_load_rises() {
         assert_eq!(
             [0, 10, 30, 60].map(|busy| percent_taken(false, true, busy)),
             [50, 20, 10, 0]
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_reader_stops_homing_only_where_a_flush_or_a_seek_would_delay_it() {
+    fn heavy_read_load_stops_homing_only_on_devices_that_serialise_io() {
         assert_eq!(percent_taken(true, false, 90), 0);
         assert_eq!(percent_taken(false, false, 90), 22);
     }

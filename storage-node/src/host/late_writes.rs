@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_of_withdrawn_checks_are_bounded() {
+    fn table_of_failed_reads_per_late_write_check_is_bounded() {
         let mut checks = Checks::default();
         (0..2 * FAILING_CHECKS_MAX as u64).for_each(|id| assert!(checks.count_failed_read(id)));
         assert_eq!(checks.failed_reads.len(), FAILING_CHECKS_MAX);

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_can_be_made_blank_again() {
+    fn clear_erases_a_formatted_device_or_foreign_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("device");
         formatted(&path, ONE);

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_devices_get_more_than_idle_ones_as_far_as_they_can_use_it() {
+    fn busy_devices_get_more_memory_than_idle_ones_up_to_what_they_can_use() {
         assert_eq!(settled(1000, &[(0, 0)]), [1000]);
         assert_eq!(settled(1000, &[(500, 9000), (500, 9000)]), [1000, 1000]);
         assert_eq!(settled(1000, &[(50_000, 9000), (0, 9000)]), [1750, 251]);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_even_share_covers_the_index_and_the_list_of_changes() {
+    fn even_memory_share_is_split_between_index_and_recent_changes_list() {
         for (mib, devices) in [(16, 1), (1024, 1), (8192, 3), (1024, 64)] {
             let share = even_share(ByteSize(mib * MIB), devices);
             let bytes = share.index_bytes + share.recent_changes * RECENT_CHANGE_BYTES;

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_stays_when_its_report_is_outdated() {
+    fn smart_warning_persists_when_its_report_is_outdated() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("sda.json");
         std::fs::write(&file, include_str!("samples/nvme-warning.json")).unwrap();

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_disks_are_good() {
+    fn smart_reports_of_healthy_nvme_ata_and_scsi_disks_are_rated_good() {
         assert_eq!(
             summary(NVME, |_| ()),
             "good, wear 0 %, spare 0 %, 50 °C, media errors 0"

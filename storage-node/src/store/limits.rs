@@ -636,7 +636,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_begin_their_checkpoints_at_different_times_and_never_late() {
+    fn checkpoint_thresholds_are_staggered_across_devices_and_never_exceed_the_limit() {
         let limits = StoreLimits::default();
         let of = |byte| limits.clone().staggered(DeviceUuid([byte; 16]));
         let logs: std::collections::BTreeSet<u64> = (0..=255).map(|byte| of(byte).checkpoint_log_pages).collect();

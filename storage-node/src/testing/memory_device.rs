@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn two_flushes_in_flight_settle_each_write_once() {
+    fn overlapping_flushes_each_persist_only_writes_completed_before_them() {
         let mut device = device(true);
         write(&mut device, 1, 3, 7);
         device.complete(DiskToken(1)).result.unwrap();
@@ -693,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn a_discard_destroys_its_blocks_from_its_submission_until_it_ends() {
+    fn discard_destroys_existing_data_and_writes_made_while_it_is_in_flight() {
         let mut device = device(true);
         for at in 2..6 {
             device.poke(DeviceBlock(at), &[7; BLOCK_BYTES]);

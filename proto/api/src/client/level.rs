@@ -67,7 +67,7 @@ mod tests {
 
     /// A caller without a level is admitted, so an earlier build must not look like one.
     #[test]
-    fn level_below_the_baseline_counts_as_reported() {
+    fn feature_level_below_the_baseline_is_not_mistaken_for_a_missing_level() {
         for (sent, read) in [(Level(0), None), (Level(2), Some(Level(2)))] {
             let mut metadata = MetadataMap::new();
             attach_level(&mut metadata, sent);

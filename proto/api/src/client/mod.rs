@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_timeout_drops_its_own_channel_but_not_the_replacement() {
+    async fn timeout_evicts_the_failed_channel_but_not_a_newer_one() {
         let address = "127.0.0.1:1";
         let client = client_of(vec![address.into()]);
         let is_cached = || lock(&client.shared.state).channels.contains_key(address);
@@ -729,7 +729,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unresponsive_servers_hide_neither_a_later_address_nor_a_cluster_mismatch() {
+    async fn client_gets_past_unresponsive_servers_and_reports_a_cluster_mismatch() {
         let mut listeners = Vec::new();
         for _ in 0..3 {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());

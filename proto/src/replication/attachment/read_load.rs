@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn one_outlier_changes_little_and_lasting_slowness_shows_soon() {
+    fn latency_estimate_dampens_one_outlier_but_follows_sustained_slowness() {
         let mut load = ReadLoad::default();
         read(&mut load, 100);
         read(&mut load, 4000);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn long_reads_do_not_postpone_the_trial_for_small_ones() {
+    fn large_reads_do_not_postpone_the_latency_probe_for_small_reads() {
         let mut load = ReadLoad::default();
         let now = Time::ZERO + TRIAL_INTERVAL;
         load.begin(now, LONG_READ_BLOCKS_MIN);

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn full_map_keeps_entire_chunk_dirty_until_all_of_it_is_taken() {
+    fn overflowed_dirty_map_keeps_a_chunk_dirty_until_the_whole_chunk_is_removed() {
         let mut dirty = DirtyMap::new(1);
         dirty.insert(Layer(0), range(0, 5, 1));
         dirty.insert(Layer(0), range(1, 5, 1));

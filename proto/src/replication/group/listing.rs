@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_compared_in_segments_in_which_each_holds_one_state() {
+    fn member_listings_are_split_into_segments_with_one_state_per_member() {
         let mut streams = [ListStream::new(), ListStream::new()];
         assert!(next_segment(&mut streams).is_none(), "pages are needed first");
         assert!(streams[0].take(page(vec![run(0, 0, 10, 1), run(2, 5, 1, 4)])));

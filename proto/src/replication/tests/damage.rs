@@ -234,7 +234,7 @@ fn read_fails_after_an_error_that_has_passed(planted: Planted) -> bool {
 }
 
 #[test]
-fn a_block_is_not_lost_once_a_comparison_has_copied_good_content() {
+fn block_is_not_reported_lost_after_repair_from_a_copy_that_became_readable() {
     assert!(!read_fails_after_an_error_that_has_passed(Planted::Nothing));
     assert_eq!(
         read_fails_after_an_error_that_has_passed(Planted::FoundStaysLost),

@@ -178,7 +178,7 @@ fn early_read_returns_acknowledged_writes() {
 }
 
 #[test]
-fn comparison_accounts_for_in_flight_write() {
+fn ejection_waits_for_repair_even_if_an_in_flight_write_hides_a_missed_write() {
     nobody_is_ejected_while_an_open_write_hides_what_a_member_lacks(usual());
 }
 

@@ -131,7 +131,7 @@ fn reverted_member_is_not_read_while_the_good_one_is_down() {
 }
 
 #[test]
-fn commit_in_the_grant_reveals_a_reverted_member_to_all_later_holders() {
+fn known_commit_in_grant_blocks_reads_from_a_rolled_back_disk_for_later_holders_too() {
     let (mut world, commit) = reverted(Planted::Nothing);
     let h = world.attach();
     world.tell(h, Event::KnownCommits(vec![(world.devices[A].id, commit)]));
@@ -162,7 +162,7 @@ fn holder_that_sees_lost_commits_records_them_for_later_holders() {
 }
 
 #[test]
-fn renewed_attachment_checks_the_commits_that_its_predecessor_has_seen() {
+fn renewed_attachment_detects_loss_of_commits_seen_by_the_previous_attachment() {
     for is_loss_seen in [false, true] {
         let mut world = written(Planted::Nothing);
         world.disconnect(0, C);
@@ -222,7 +222,7 @@ fn accepted_loss_lets_the_group_continue_and_resyncs_the_late_member() {
 }
 
 #[test]
-fn end_of_another_wait_is_ignored() {
+fn request_to_end_a_wait_is_ignored_if_group_or_wait_number_differs() {
     let (mut world, h) = reverted_and_marked(Planted::Nothing);
     let wait = world.run_until_wait(h);
     for (group, number) in [(0, wait.number - 1), (0, wait.number + 1), (200, wait.number)] {
@@ -252,7 +252,7 @@ fn late_member_with_lost_writes(planted: Planted, is_next_holder: bool) -> (Worl
 }
 
 #[test]
-fn late_member_whose_watermark_proves_a_loss_is_kept_until_that_is_accepted() {
+fn late_member_with_newer_data_is_not_overwritten_until_the_loss_is_accepted() {
     let (mut world, h, newest) = late_member_with_lost_writes(Planted::Nothing, false);
     assert_eq!(world.run_until_wait(h).cause, WaitCause::NewerReplica);
     world.abandon(h);
@@ -276,7 +276,7 @@ fn late_member_whose_watermark_proves_a_loss_is_kept_until_that_is_accepted() {
 }
 
 #[test]
-fn late_member_proves_a_loss_in_the_generation_that_has_flattened_the_volume() {
+fn late_member_with_newer_data_is_detected_in_the_generation_of_a_flatten() {
     let (mut world, _) = reverted(Planted::Nothing);
     let newest = value(&world, B);
     world.meta.lineage.views.rewritten = world.meta.generation;
@@ -302,7 +302,7 @@ fn corrupted_last_commit(planted: Planted) -> (World, usize) {
 }
 
 #[test]
-fn member_that_returns_just_after_the_timeout_keeps_its_write_until_it_is_ejected() {
+fn member_returning_just_after_the_timeout_is_not_overwritten_before_ejection() {
     let (mut world, h) = corrupted_last_commit(Planted::Nothing);
     let newest = value(&world, B);
     write(&mut world, h, 4, 1);
@@ -314,7 +314,7 @@ fn member_that_returns_just_after_the_timeout_keeps_its_write_until_it_is_ejecte
 }
 
 #[test]
-fn wait_for_merged_doubts_names_their_lowest_version() {
+fn wait_for_merged_writes_in_doubt_reports_their_lowest_version() {
     let (mut world, h) = corrupted_last_commit(Planted::Nothing);
     world.abandon(h);
     let doubts = world.devices[A].doubts.get_mut(&GroupIndex(0)).unwrap();
@@ -435,7 +435,7 @@ fn replacement_is_admitted_while_a_write_is_in_doubt() {
 }
 
 #[test]
-fn surviving_holder_repairs_a_write_in_doubt() {
+fn holder_that_outlives_a_member_crash_repairs_a_write_in_doubt() {
     let mut world = written(Planted::Nothing);
     world.disconnect(0, C);
     write(&mut world, 0, BLOCK, 1);
@@ -448,7 +448,7 @@ fn surviving_holder_repairs_a_write_in_doubt() {
 }
 
 #[test]
-fn surviving_holder_reports_a_wait_if_its_last_member_is_in_doubt() {
+fn write_in_doubt_on_last_online_member_forces_reattach_and_a_reported_wait() {
     let mut world = written(Planted::Nothing);
     eject(&mut world, C);
     write(&mut world, 0, BLOCK, 1);
@@ -464,7 +464,7 @@ fn surviving_holder_reports_a_wait_if_its_last_member_is_in_doubt() {
 }
 
 #[test]
-fn dropped_write_of_the_running_holder_is_undone_on_the_late_member() {
+fn write_discarded_by_the_current_holder_is_rolled_back_on_a_returning_member() {
     let mut world = written(Planted::Nothing);
     world.disconnect(0, C);
     write(&mut world, 0, BLOCK, 1);
@@ -579,7 +579,7 @@ fn read_of_a_damaged_block_waits_while_the_good_copy_reboots() {
 }
 
 #[test]
-fn read_of_a_damaged_block_fails_when_the_wait_is_ended() {
+fn read_of_a_damaged_block_fails_once_the_wait_for_a_good_copy_is_aborted() {
     let mut world = good_copy_reboots(Planted::Nothing);
     assert!(!read_ends(&mut world, 0, BLOCK));
     world.end_wait(0);
@@ -650,7 +650,7 @@ fn only_member_that_has_lost_an_acknowledged_write_waits_for_an_operator() {
 }
 
 #[test]
-fn rescue_set_does_not_end_the_wait_for_a_write_that_only_the_last_member_had() {
+fn write_lost_by_the_only_member_blocks_reads_even_with_a_rescue_set() {
     let mut world = single_replica_with(true);
     write(&mut world, 0, BLOCK, 1);
     world.crash(A);
@@ -727,7 +727,7 @@ fn watermark_of_another_member_reveals_lost_commits() {
 }
 
 #[test]
-fn open_write_over_a_missed_one_does_not_permit_an_ejection() {
+fn no_ejection_while_a_member_lacks_a_write_that_an_in_flight_write_overwrites() {
     let mut world = written(Planted::Nothing);
     world.disconnect(0, A);
     write(&mut world, 0, BLOCK, 1);
@@ -756,7 +756,7 @@ fn tear_write(world: &mut World, block: u32) {
 }
 
 #[test]
-fn power_cuts_of_the_only_member_need_no_operator_even_if_settled_doubts_come_back() {
+fn torn_writes_on_the_only_member_need_no_operator_even_if_resolution_is_lost() {
     let is_settlement =
         |message: &Message| matches!(message, Message::Join(join) if matches!(join.doubts, DoubtUpdate::Settle(_)));
     for is_settlement_lost in [false, true] {
@@ -796,7 +796,7 @@ fn cut_power_at_admission(world: &mut World, h: usize) {
 }
 
 #[test]
-fn discarded_write_stays_undone_if_the_open_write_that_replaced_it_is_corrupted() {
+fn discarded_write_does_not_reappear_if_its_in_flight_overwrite_is_corrupted() {
     let (mut world, h) = discarded_write_on(A);
     let discarded = value(&world, A);
     assert!(world.submit(h, range(BLOCK, 1), true));
@@ -842,7 +842,7 @@ fn discarded_write_stays_undone_if_the_resync_copy_is_corrupted() {
 }
 
 #[test]
-fn replacement_with_a_higher_version_of_a_lost_block_waits_for_the_missing_member() {
+fn joining_member_with_higher_version_of_a_lost_block_waits_for_the_missing_member() {
     for is_next_holder in [false, true] {
         let (mut world, mut h) = discarded_write_on(C);
         let acknowledged = value(&world, B);

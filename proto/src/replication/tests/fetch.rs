@@ -84,7 +84,7 @@ fn returning_member_fetches_missing_blocks_from_a_peer() {
 }
 
 #[test]
-fn a_new_member_is_filled_from_node_to_node_while_others_write() {
+fn new_member_is_backfilled_directly_from_peers_during_writes() {
     let mut world = attached(ReplicationLimits {
         copy_blocks: 2,
         ..usual()
@@ -115,7 +115,7 @@ fn a_new_member_is_filled_from_node_to_node_while_others_write() {
 }
 
 #[test]
-fn damage_at_the_source_is_seen_by_the_coordinator_itself_and_repaired_on_both() {
+fn damaged_block_on_fetch_source_is_detected_and_repaired_on_source_and_target() {
     let mut world = behind(usual());
     let source = asked(&mut world);
     world.rot(source, 3);

@@ -58,7 +58,7 @@ fn a_full_member_that_lacks_blocks_does_not_keep_the_next_attachment_from_being_
 
 /// It goes on listing what it holds, and gives copies, after it was skipped: that is no sign that it has room.
 #[test]
-fn full_but_responsive_member_stays_skipped() {
+fn full_member_stays_excluded_from_comparison_although_it_responds() {
     for before in 50..60 {
         let mut world = one_full(usual(), before, 2);
         is_served_without_the_full_one(&mut world, Duration::from_millis(10));

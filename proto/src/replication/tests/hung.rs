@@ -371,7 +371,7 @@ fn with_overflowed_maps(count: usize, is_readmitted: bool, planted: Planted) -> 
 }
 
 #[test]
-fn overflowed_dirty_maps_do_not_make_a_read_wait_for_a_member_that_hangs() {
+fn read_does_not_wait_for_a_hung_member_when_dirty_maps_have_overflowed() {
     for (overflowed, is_readmitted) in [(2, false), (3, false), (3, true)] {
         let is_prompt = |planted| {
             let mut world = with_overflowed_maps(overflowed, is_readmitted, planted);
@@ -388,7 +388,7 @@ fn overflowed_dirty_maps_do_not_make_a_read_wait_for_a_member_that_hangs() {
 }
 
 #[test]
-fn blocked_read_does_not_stop_writes_while_the_outcome_of_a_change_is_unknown() {
+fn blocked_read_does_not_stop_writes_while_a_membership_change_is_unresolved() {
     let mut world = with_overflowed_maps(2, false, Planted::Nothing);
     // No member can be ejected, but the destination of a move can join. Meta fails when that is proposed.
     world.devices.push(Device::new(4));

@@ -59,7 +59,7 @@ fn missing_source_of_late_repair_copy_forces_reattach() {
 }
 
 #[test]
-fn source_that_lost_the_write_counts_as_missing() {
+fn late_repair_copies_have_no_effect_after_their_source_lost_the_write() {
     let (mut world, late) = with_late_copies(usual());
     world.crash(0);
     world.devices[0].blocks.clear();

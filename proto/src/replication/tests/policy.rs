@@ -83,7 +83,7 @@ fn writes_need_the_higher_quorum_from_the_announcement_on() {
 }
 
 #[test]
-fn a_higher_quorum_is_confirmed_only_when_it_has_the_earlier_writes() {
+fn quorum_increase_is_confirmed_only_after_earlier_writes_reach_the_new_quorum() {
     assert_kept_unless(Planted::ConfirmedUncopied, |mut world| {
         world.send_descriptor(0, Revision(2));
         settle(&mut world);
@@ -100,7 +100,7 @@ fn a_higher_quorum_is_confirmed_only_when_it_has_the_earlier_writes() {
 }
 
 #[test]
-fn a_lower_quorum_is_confirmed_only_when_the_devices_have_its_descriptor() {
+fn quorum_decrease_is_confirmed_only_after_devices_store_the_new_descriptor() {
     assert_kept_unless(Planted::ConfirmedUndescribed, |mut world| {
         world.send_descriptor(0, Revision(1));
         world.send_policy(0, announced(2, 1));
@@ -113,7 +113,7 @@ fn a_lower_quorum_is_confirmed_only_when_the_devices_have_its_descriptor() {
 }
 
 #[test]
-fn the_lower_quorum_of_a_recovery_is_not_used_before_the_devices_know_it() {
+fn quorum_lowered_by_metadata_recovery_is_not_used_before_devices_store_it() {
     let mut world = attached(limits(Planted::Nothing));
     world.send_descriptor(0, Revision(1));
     settle(&mut world);
@@ -144,7 +144,7 @@ fn new_quorums_during_a_comparison_need_a_new_attachment() {
 }
 
 #[test]
-fn a_device_stands_in_for_one_of_two_members_while_the_quorum_rises_to_three() {
+fn stale_device_substitutes_for_a_lost_member_during_a_quorum_increase() {
     let mut world = World::new(1, Faults::default(), limits(Planted::Nothing));
     for config in &mut world.meta.configs {
         config.stale = Vec::from_iter(config.in_sync.pop());

@@ -91,7 +91,7 @@ fn timed_reads(world: &mut World, reads: u32, count: u32, micros: [u64; 3]) -> [
 }
 
 #[test]
-fn a_member_gets_its_reads_back_after_a_stall() {
+fn member_regains_its_share_of_reads_after_a_stall() {
     for (count, micros, share) in [(1, [100, 600, 600], 60), (32, [500, 600, 600], 20)] {
         let mut world = settled();
         timed_reads(&mut world, 9, count, micros);

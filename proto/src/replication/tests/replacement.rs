@@ -59,7 +59,7 @@ fn lacking(world: &World, h: usize) -> u64 {
 }
 
 #[test]
-fn an_attachment_outlives_any_number_of_replacements() {
+fn attachment_survives_more_member_replacements_than_it_has_slots() {
     let mut world = attached(usual());
     write(&mut world, 0, 0..8);
     for round in 0..2 * SLOTS_MAX {
@@ -119,7 +119,7 @@ fn outgoing_member_stays_while_another_member_is_lost() {
 }
 
 #[test]
-fn next_holder_knows_the_outgoing_member() {
+fn next_holder_removes_the_member_that_was_being_replaced() {
     let mut world = with_one_too_many();
     world.abandon(0);
     let h = world.attach();
@@ -275,7 +275,7 @@ fn copies_after_a_move_of_the_only_one(planted: Planted) -> usize {
 }
 
 #[test]
-fn a_move_keeps_the_old_device_if_the_new_one_would_have_the_only_copy() {
+fn replica_move_keeps_the_old_device_if_the_new_one_would_have_the_only_copy() {
     assert_eq!(copies_after_a_move_of_the_only_one(Planted::Nothing), 2);
     let is_found = copies_after_a_move_of_the_only_one(Planted::OnlyCopySwapped) == 1;
     assert_eq!(is_found, BUILT_IN);

@@ -65,7 +65,7 @@ fn snapshots_are_immutable_under_faults() {
 }
 
 #[test]
-fn member_with_a_write_in_doubt_is_not_told_that_it_has_the_snapshot() {
+fn member_with_a_write_in_doubt_is_not_marked_synced_for_a_snapshot_until_repaired() {
     let mut world = attached(usual());
     (0..2).for_each(|_| write(&mut world, 0));
     world.pace(0, Pace::Paused);
@@ -206,7 +206,7 @@ fn snapshot_scenarios_pass_and_detect_their_planted_bugs() {
 }
 
 #[test]
-fn only_meta_ends_a_snapshot_attempt_after_ready() {
+fn prepared_snapshot_is_committed_or_aborted_only_by_meta() {
     for is_committed in [false, true] {
         let mut world = attached(usual());
         world.close_head(None);
@@ -315,7 +315,7 @@ fn a_block_that_is_lost_in_a_snapshot_is_lost_in_the_head_unless_it_was_overwrit
 }
 
 #[test]
-fn late_zero_sync_mark_does_not_reset_mark_of_filled_replica() {
+fn delayed_zero_sync_mark_does_not_reset_the_mark_of_a_resynced_replica() {
     let mut world = attached(usual());
     snapshot(&mut world);
     world.run_until("told", World::is_told);
@@ -394,7 +394,7 @@ fn dead_spans_stay_open_while_a_block_is_lost() {
 }
 
 #[test]
-fn dead_spans_are_closed_when_no_member_has_their_pages() {
+fn deleted_view_stays_in_the_table_until_all_members_have_removed_its_pages() {
     let mut world = with_dead_span();
     world.devices[1].is_lazy = true;
     attach(&mut world);
@@ -446,7 +446,7 @@ fn repeatedly_refused_writes_do_not_consume_the_reserve_of_full_members() {
 
 /// The holder can't know whether a rollback would overwrite compressed blocks, and so take space.
 #[test]
-fn only_first_refused_write_is_rolled_back_even_without_snapshot() {
+fn only_first_write_refused_for_space_needs_a_rollback_even_without_snapshot() {
     let mut world = attached(usual());
     (1..3).for_each(|d| world.devices[d].full = true);
     (0..8).for_each(|block| write(&mut world, block));

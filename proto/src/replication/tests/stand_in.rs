@@ -147,7 +147,7 @@ fn unacknowledged_write_on_substitute_is_overwritten() {
 /// The device that was to stand in is lost when the missing member is ignored already, and that member comes back. This
 /// attachment ignores it for good; the next one is served by it.
 #[test]
-fn member_ignored_for_a_lost_substitute_counts_again_in_next_attachment() {
+fn returning_member_is_used_after_reattach_when_its_substitute_is_lost() {
     let mut world = with_a_joiner();
     world.disconnect(0, 0);
     world.submit(0, range(0, 1), true);

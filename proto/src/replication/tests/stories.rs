@@ -243,7 +243,7 @@ pub(super) fn who_is_lost_stays_in_sync_until_the_others_have_what_it_had(limits
 }
 
 #[test]
-fn lost_member_stays_in_sync_until_the_others_are_repaired() {
+fn lost_member_is_not_ejected_until_the_others_are_repaired() {
     who_is_lost_stays_in_sync_until_the_others_have_what_it_had(usual());
 }
 
@@ -446,7 +446,7 @@ fn in_flight_write_also_goes_to_a_joining_member() {
 }
 
 #[test]
-fn the_newest_copy_of_a_lost_block_is_not_overwritten_when_its_member_joins_again() {
+fn rejoining_member_with_the_only_good_copy_of_a_lost_block_restores_it() {
     let damage = Faults {
         damage: true,
         ..Faults::default()
@@ -543,7 +543,7 @@ fn chunk_discarded_during_member_outage_is_resynced_as_one_hole() {
 }
 
 #[test]
-fn members_that_differ_by_a_discarded_chunk_are_repaired_by_one_hole_before_they_are_served() {
+fn member_that_missed_a_chunk_discard_is_repaired_with_one_hole_copy() {
     for limits in [tiny(), usual()] {
         let mut world = attached(limits);
         world.submit(0, range(0, 4), true);

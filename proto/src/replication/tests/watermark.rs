@@ -214,7 +214,7 @@ fn scattered_blocks_are_copied_many_at_a_time() {
 }
 
 #[test]
-fn after_a_release_nothing_is_left_to_compare() {
+fn takeover_after_a_clean_release_has_no_blocks_to_compare() {
     let mut world = settled();
     assert!(world.release(0));
     assert_eq!(take_over(&mut world).1, [0; 3]);

@@ -20,7 +20,7 @@ use crate::for_each_engine;
 for_each_engine!(
     written_blocks_are_read_back_and_reading_past_the_end_fails,
     a_failed_write_reports_its_error_number,
-    a_discard_reaches_exactly_its_blocks_of_a_block_device,
+    discard_on_a_block_device_affects_only_the_requested_blocks,
     a_discard_of_a_file_fails_and_changes_nothing,
     the_oldest_disk_operation_is_tracked_until_its_completion_is_taken,
     more_operations_than_the_queue_holds_all_complete,
@@ -119,7 +119,7 @@ fn discard(at: u64, blocks: u32) -> DiskOp {
     }
 }
 
-fn a_discard_reaches_exactly_its_blocks_of_a_block_device(setting: IoEngineSetting) {
+fn discard_on_a_block_device_affects_only_the_requested_blocks(setting: IoEngineSetting) {
     if !LoopDevice::is_available() {
         return;
     }
@@ -305,7 +305,7 @@ fn auto_falls_back_where_io_uring_is_blocked_and_an_explicit_setting_fails() {
 
 /// A filter makes `fdatasync` fail. So an operation succeeds only if it does not make that call.
 #[test]
-fn threads_make_flushes_and_durable_writes_durable() {
+fn thread_engine_calls_fdatasync_only_for_flushes_and_durable_writes() {
     with_denial(Denial::DataSync, || {
         let file = temporary_file();
         let mut engine = Engine::new(IoEngineSetting::Threads).unwrap();

@@ -174,7 +174,7 @@ fn one_at_a_time(medium: Medium) -> Rig {
 }
 
 #[test]
-fn classes_take_turns_before_volumes() {
+fn device_time_is_shared_by_io_class_regardless_of_volume_count() {
     let mut rig = one_at_a_time(Medium::Flash);
     rig.add(Class::Guest, 16, 4)
         .add(Class::Scrub, 256, 2)
@@ -196,7 +196,7 @@ fn large_and_small_requests_get_equal_time() {
 }
 
 #[test]
-fn a_busy_guest_keeps_three_quarters_beside_copies_of_100_volumes() {
+fn busy_guest_keeps_75_percent_of_its_rate_during_repair_of_100_volumes() {
     for (blocks, depth) in [(1, 16), (1, 64), (1, 1024), (16, 128), (256, 1), (256, 8)] {
         let mut rig = Rig::new();
         rig.shares_base = true;
@@ -216,7 +216,7 @@ fn a_busy_guest_keeps_three_quarters_beside_copies_of_100_volumes() {
 }
 
 #[test]
-fn small_replicas_get_their_share_beside_small_writes() {
+fn small_repair_copies_get_their_share_alongside_small_guest_writes() {
     let mut rig = Rig::new();
     rig.add(Class::Guest, 1, 64)
         .add(Class::Repair, 1, 64)
@@ -274,7 +274,7 @@ fn heavy_guests_are_throttled_only_if_unequal() {
 }
 
 #[test]
-fn light_guest_has_low_latency_beside_heavy_writer_whose_depth_then_recovers() {
+fn heavy_writer_is_throttled_for_light_guest_latency_until_that_guest_stops() {
     let mut rig = Rig::new();
     let alone = rig.add(Class::Guest, 16, 250).run(1000).served();
     rig.add(Class::Guest, 1, 1).run(100);
@@ -330,7 +330,7 @@ fn blocked_queue_is_skipped_and_keeps_its_order() {
 }
 
 #[test]
-fn listings_leave_a_light_guest_most_of_its_rate_and_use_idle_capacity() {
+fn block_listings_yield_to_a_light_guest_and_use_idle_capacity() {
     let served = |rig: &mut Rig, sender: usize| rig.run(1000).senders[sender].served;
     let guest_alone = served(Rig::new().add(Class::Guest, 1, 4), 0);
     let lists_alone = served(Rig::new().add(Class::Repair, LIST, 4), 0);
@@ -365,7 +365,7 @@ fn weights_divide_device_time_regardless_of_request_size_and_depth() {
 }
 
 #[test]
-fn iops_floor_is_met_and_not_stretched_by_large_requests_or_seals() {
+fn iops_floor_is_met_but_not_inflated_by_large_requests_or_share_updates() {
     for blocks in [1, 256] {
         let mut rig = Rig::new();
         rig.add(Class::Guest, 16, 128).share(0, 1000).add_copies();
@@ -394,7 +394,7 @@ fn queue_depth_drops_only_while_a_guest_misses_its_floor() {
 }
 
 #[test]
-fn copies_that_stall_a_light_guest_get_a_quarter_of_the_time_until_it_leaves() {
+fn repair_copies_are_limited_to_25_percent_while_they_stall_a_light_guest() {
     let served = |stalls: bool| {
         let mut rig = Rig::new();
         rig.scheduler.set_copies_stall_guests(stalls);
@@ -417,7 +417,7 @@ fn copies_that_stall_a_light_guest_get_a_quarter_of_the_time_until_it_leaves() {
 }
 
 #[test]
-fn a_long_discard_takes_as_many_turns_as_it_has_blocks() {
+fn scheduler_charges_a_large_discard_by_its_block_count() {
     let mut scheduler = Scheduler::new(Time::ZERO, &HostLimits::default());
     for (sender, blocks) in [(0, 16_384), (1, 256)] {
         let sent = Time::ZERO;

@@ -69,7 +69,7 @@ fn changes(chunk: u32) -> [Message; 4] {
 }
 
 #[test]
-fn a_capability_serves_only_the_key_that_it_names() {
+fn capability_is_refused_when_presented_with_another_key() {
     let mut world = World::new();
     let holds = world.take(1);
     assert_eq!(greet(&mut world, OTHER_KEY, false, true).1, REFUSED);
@@ -120,7 +120,7 @@ fn write_beyond_granted_chunks_requires_a_larger_capability() {
 }
 
 #[test]
-fn a_revoked_key_loses_its_connections_and_its_capabilities() {
+fn key_revocation_closes_its_connections_and_invalidates_its_capabilities() {
     let mut world = World::new();
     let local = world.take(1);
     let (remote, _) = greet(&mut world, CLIENT_KEY, false, false);
@@ -138,7 +138,7 @@ fn a_revoked_key_loses_its_connections_and_its_capabilities() {
 }
 
 #[test]
-fn a_replaced_root_loses_its_connections_and_its_capabilities() {
+fn root_key_replacement_closes_connections_and_invalidates_capabilities() {
     let mut world = World::new();
     let new = cairn_proto::keys::ClusterKey([9; 32]).root();
     let holder = world.take(1);
@@ -154,7 +154,7 @@ fn a_replaced_root_loses_its_connections_and_its_capabilities() {
 }
 
 #[test]
-fn one_key_cannot_exhaust_connections_or_use_space_in_other_layers() {
+fn connections_per_key_are_limited_and_writes_to_unknown_layers_are_refused() {
     let mut world = World::new();
     let (bystander, _) = greet(&mut world, OTHER_KEY, true, true);
     for _ in 0..crate::host::limits::CONNECTIONS_PER_KEY_MAX + 3 {

@@ -452,7 +452,7 @@ fn failed_background_step_is_retried_later() {
 }
 
 #[test]
-fn a_background_step_counts_as_load_but_not_as_congestion() {
+fn scrub_step_counts_as_device_load_but_not_as_backlog() {
     let mut world = world(background(RATE, 0), ScrubState::default());
     let (_, (ticket, _)) = wait_for(&mut world, DAY, scrub).expect("the first pass begins");
     world.host.take_load(world.now);
@@ -505,7 +505,7 @@ fn with_damage(group: cairn_proto::ids::GroupId, next: Option<ScrubCursor>) -> S
 }
 
 #[test]
-fn a_verification_reads_damaged_blocks_again_until_they_are_intact() {
+fn verification_rereads_damaged_blocks_and_passes_once_they_are_intact() {
     let mut world = world(background(0, 0), ScrubState::default());
     let group = cursor(0).group;
     request_verification(&mut world, 1);
@@ -521,7 +521,7 @@ fn a_verification_reads_damaged_blocks_again_until_they_are_intact() {
 }
 
 #[test]
-fn a_verification_ends_with_its_replica() {
+fn verification_stops_at_the_end_of_its_replica_and_ignores_damage_beyond() {
     let mut world = world(background(0, 0), ScrubState::default());
     let mut beyond = cursor(256);
     beyond.group.index.0 += 1;
@@ -560,7 +560,7 @@ fn a_lost_index_page_fails_a_verification() {
 }
 
 #[test]
-fn a_step_that_began_before_a_request_does_not_count_for_it() {
+fn scrub_step_started_before_a_verification_request_does_not_satisfy_it() {
     let running = ScrubState {
         pass: 1,
         cursor: Some(cursor(0)),

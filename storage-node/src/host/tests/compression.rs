@@ -36,7 +36,7 @@ fn compression_step_bypasses_writes_that_saturate_the_store() {
 }
 
 #[test]
-fn the_copies_of_a_rebuild_wait_for_compression_and_repairs_do_not() {
+fn compression_backpressure_delays_resync_copies_but_not_repair_copies() {
     for (source, expected) in [(CopySource::Resync, 0), (CopySource::Repair, 1)] {
         let mut world = World::new();
         let conn = world.take(1);

@@ -49,7 +49,7 @@ fn judge(world: &mut World, has_lost_writes: bool) {
 }
 
 #[test]
-fn join_marks_replica_of_an_unverified_device_that_started_below_the_known_commit() {
+fn join_flags_lost_commits_if_unverified_device_started_below_the_known_commit() {
     let mut world = unverified();
     let conn = world.take(1);
     assert!(join_with(&mut world, conn, DoubtUpdate::Check(STARTED)).is_empty());
@@ -71,7 +71,7 @@ fn join_marks_replica_of_an_unverified_device_that_started_below_the_known_commi
 }
 
 #[test]
-fn join_marks_replica_of_a_verified_device_that_is_below_the_known_commit() {
+fn join_flags_lost_commits_if_verified_device_is_below_the_known_commit() {
     let mut world = unverified();
     judge(&mut world, false);
     world.store_ends();
@@ -81,7 +81,7 @@ fn join_marks_replica_of_a_verified_device_that_is_below_the_known_commit() {
 }
 
 #[test]
-fn join_marks_replica_of_a_device_with_an_earlier_loss_until_its_start_is_checked() {
+fn join_flags_lost_commits_after_an_earlier_loss_until_the_device_is_verified() {
     let mut world = unverified();
     let check = DoubtUpdate::Check(CommitSeq::UNPROVABLE);
     let is_marked = |world: &World| world.host.doubt_change(GROUP, check).is_some();
@@ -94,7 +94,7 @@ fn join_marks_replica_of_a_device_with_an_earlier_loss_until_its_start_is_checke
 }
 
 #[test]
-fn join_marks_replica_of_a_verified_device_that_has_forgotten_its_loss() {
+fn join_flags_lost_commits_if_verified_device_has_no_record_of_its_earlier_loss() {
     let mut world = unverified();
     judge(&mut world, false);
     world.store_ends();
@@ -103,7 +103,7 @@ fn join_marks_replica_of_a_verified_device_that_has_forgotten_its_loss() {
 }
 
 #[test]
-fn join_that_creates_replica_applies_its_update() {
+fn join_that_creates_a_replica_also_checks_for_lost_commits() {
     let mut world = unverified();
     let conn = world.peer();
     world.send(conn, seal(1));
@@ -143,7 +143,7 @@ fn add_doubt(world: &mut World, block: u32, version: Version) {
 }
 
 #[test]
-fn probe_learns_whether_its_blocks_are_in_doubt() {
+fn read_only_probe_response_reports_whether_its_blocks_are_in_doubt() {
     let mut world = unverified();
     let conn = world.take(1);
     let probe = world.peer();
@@ -176,7 +176,7 @@ fn probe_learns_whether_its_blocks_are_in_doubt() {
 }
 
 #[test]
-fn replica_that_may_have_lost_copies_from_an_origin_serves_no_snapshot() {
+fn replica_that_may_have_lost_blocks_copied_from_clone_origin_serves_no_snapshot() {
     let mut world = unverified();
     let conn = world.take(1);
     let in_doubt = |world: &World| {

@@ -233,7 +233,7 @@ fn only_higher_of_two_pending_seals_is_admitted() {
 }
 
 #[test]
-fn after_a_restart_a_known_volume_waits_for_a_grant_and_a_new_one_does_not() {
+fn seal_after_restart_waits_for_read_grant_expiry_only_for_known_volumes() {
     let mut store = HeldStore::default();
     store.seals.insert(VOLUME, holder(2).generation);
     let mut world = World::with(config(), store);

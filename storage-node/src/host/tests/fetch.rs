@@ -222,7 +222,7 @@ fn fetch_writes_nothing_for_a_holder_fenced_meanwhile() {
 
 #[cfg(feature = "canary")]
 #[test]
-fn the_planted_bug_writes_for_a_holder_that_was_fenced() {
+fn planted_bug_makes_fetch_write_for_a_fenced_holder() {
     let config = HostConfig {
         planted: cairn_proto::planted::Planted::FetchIgnoresGeneration,
         ..config()
@@ -402,7 +402,7 @@ fn fetch_resources_are_bounded_and_idle_connections_close() {
 }
 
 #[test]
-fn a_fetch_needs_the_right_to_write_and_the_capability_of_its_holder() {
+fn fetch_is_refused_without_a_seal_a_matching_capability_or_a_valid_source() {
     let mut world = World::new();
     let conn = world.take(1);
     let unauthenticated_peer = world.peer();

@@ -110,7 +110,7 @@ fn found(check: &WriteCheck, runs: &[Run]) -> Vec<(u32, u32)> {
 }
 
 #[test]
-fn check_finds_the_blocks_of_a_discarded_write_and_of_its_successors() {
+fn late_write_check_finds_blocks_of_a_discarded_write_and_of_its_overwrites() {
     let check = check(None);
     assert_eq!(found(&check, &[run(10, 3, version(1, 5))]), [(10, 3)]);
     assert_eq!(found(&check, &[run(12, 2, version(1, 6))]), [(12, 2)]);
@@ -126,7 +126,7 @@ fn check_finds_the_blocks_of_a_discarded_write_and_of_its_successors() {
 }
 
 #[test]
-fn a_check_with_a_truncated_list_finds_all_later_writes_of_earlier_holders() {
+fn late_write_check_with_truncated_list_finds_all_later_writes_of_earlier_holders() {
     let runs = [
         run(20, 1, version(1, 6)),
         run(30, 300, version(1, 8)),
@@ -136,7 +136,7 @@ fn a_check_with_a_truncated_list_finds_all_later_writes_of_earlier_holders() {
 }
 
 #[test]
-fn a_check_fails_instead_of_reading_too_much() {
+fn late_write_check_fails_above_its_read_size_limit() {
     let runs = vec![run(0, 16_384, version(1, 8)); 3];
     let error = outcome(&check(Some(version(1, 7))), StoreReply::Collected { runs, next: None }).unwrap_err();
     assert!(error.contains("128 MiB"), "{error}");
@@ -158,7 +158,7 @@ fn check_fails_if_a_wanted_block_cannot_be_read() {
 }
 
 #[test]
-fn check_saves_the_readable_blocks_when_it_has_given_up_on_the_others() {
+fn late_write_check_returns_the_readable_blocks_after_retries_are_exhausted() {
     let (mut world, check) = (World::new(), check(Some(version(1, 7))));
     // A surviving holder may have discarded writes of its own generation.
     let runs = vec![run(399, 2, version(2, 1))];

@@ -69,7 +69,7 @@ impl World {
 }
 
 #[test]
-fn holder_from_before_recovery_keeps_existing_state_but_cannot_add_any() {
+fn holder_from_before_recovery_can_write_but_cannot_advance_config_or_generation() {
     let mut world = World::new();
     let conn = world.take(1);
     for message in [describe(9), join_at(0, 9)] {
@@ -124,7 +124,7 @@ fn late_view_table_from_replaced_servers_and_following_requests_are_rejected() {
 }
 
 #[test]
-fn planted_bugs_trust_replaced_servers() {
+fn planted_bugs_accept_configs_and_capabilities_from_before_recovery() {
     for (planted, message) in [
         (Planted::OldConfigTaken, join_at(0, 2)),
         (Planted::OldCapabilityTaken, seal(2)),
@@ -138,7 +138,7 @@ fn planted_bugs_trust_replaced_servers() {
 }
 
 #[test]
-fn recovery_listing_waits_for_incarnation_and_earlier_join() {
+fn recovery_listing_waits_until_incarnation_and_pending_join_are_durable() {
     let mut world = World::new();
     let conn = world.take(1);
     world.send(conn, join_at(0, 2));
@@ -205,7 +205,7 @@ fn only_the_highest_signed_descriptor_of_the_volume_is_kept() {
 }
 
 #[test]
-fn card_is_passed_between_clients_and_survives_restart_but_not_root_change() {
+fn incarnation_card_is_relayed_to_clients_and_survives_restart_but_not_root_change() {
     let mut world = World::new();
     let holder = world.take(1);
     let forger = world.peer();

@@ -376,7 +376,7 @@ fn bytes_in_flight_are_limited() {
 }
 
 #[test]
-fn a_congested_connection_waits_and_the_others_do_not() {
+fn request_on_a_congested_connection_is_queued_until_congestion_ends() {
     let mut world = World::new();
     let slow = world.take(1);
     world.host.set_congested(slow, true);

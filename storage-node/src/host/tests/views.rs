@@ -245,7 +245,7 @@ fn snapshot_read_requires_its_cut_and_a_synced_replica() {
 }
 
 #[test]
-fn a_snapshot_is_read_after_a_restart_without_a_seal_but_only_with_its_capability() {
+fn snapshot_read_after_restart_needs_a_snapshot_capability_but_no_seal() {
     let mut world = World::with(config(), with_snapshot().0.host.store);
     let reader = world.peer();
     let right = Rights::Snapshot(Layer(0));
@@ -273,7 +273,7 @@ fn a_snapshot_is_read_after_a_restart_without_a_seal_but_only_with_its_capabilit
 }
 
 #[test]
-fn a_congested_reader_holds_up_neither_the_guest_nor_a_table() {
+fn congested_snapshot_reader_blocks_neither_guest_reads_nor_view_table_updates() {
     let (mut world, conn) = with_snapshot();
     let reader = world.peer();
     world.host.set_congested(reader, true);
@@ -285,7 +285,7 @@ fn a_congested_reader_holds_up_neither_the_guest_nor_a_table() {
 }
 
 #[test]
-fn a_probe_reads_the_newest_head_and_no_snapshot() {
+fn read_only_probe_reads_the_current_head_and_never_a_snapshot() {
     let mut world = World::new();
     let conn = world.take(1);
     let probe = world.peer();
@@ -303,7 +303,7 @@ fn a_probe_reads_the_newest_head_and_no_snapshot() {
 }
 
 #[test]
-fn a_snapshot_takes_no_write_and_no_fetch_from_a_device_outside_the_group() {
+fn snapshot_refuses_writes_and_fetches_from_devices_outside_the_group() {
     let (mut world, conn) = with_snapshot();
     assert_eq!(world.outcome(conn, write(1, 1, WriteData::Zero)), "Unauthorized");
     let fetch = Fetch {
@@ -315,7 +315,7 @@ fn a_snapshot_takes_no_write_and_no_fetch_from_a_device_outside_the_group() {
 }
 
 #[test]
-fn a_signed_table_serves_neither_a_later_holder_nor_after_a_later_revision() {
+fn signed_view_table_is_refused_if_outdated_or_replayed_by_a_later_holder() {
     let (mut world, conn) = with_snapshot();
     let Message::Views(last) = views(1, 2) else {
         unreachable!()
@@ -365,7 +365,7 @@ fn obsolete_replica_starts_empty_at_its_next_join() {
 }
 
 #[test]
-fn replica_freezes_itself_only_on_an_up_to_date_digest() {
+fn replica_marks_its_snapshot_immutable_only_if_the_digest_is_current() {
     let mut world = World::new();
     let conn = world.take(1);
     assert_eq!(world.outcome(conn, views_with(1, 1, Version::ZERO)), "Viewed");

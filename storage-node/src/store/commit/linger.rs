@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn unproductive_lingering_is_rare() {
+    fn group_commit_delay_backs_off_when_no_further_writes_arrive() {
         let mut linger = Linger::default();
         let mut waits = 0;
         for _ in 0..4 * (LINGER_BACKOFF_COMMITS + 1) {

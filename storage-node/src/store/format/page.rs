@@ -324,7 +324,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_packed_page_has_the_entries_of_the_plain_one(seed in any::<u64>(), changes in 0..200u32) {
+        fn packed_index_page_round_trips(seed in any::<u64>(), changes in 0..200u32) {
             let entries = page(seed, changes);
             let packed = PackedPage::of(&entries).unwrap();
             prop_assert_eq!(PackedPage::bytes_of(&entries), Some(packed.bytes().len()));
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overwritten_block_takes_thirteen_bytes_until_the_page_is_plain() {
+    fn packed_page_grows_13_bytes_per_overwrite_until_it_can_no_longer_be_packed() {
         let mut prng = Prng::new(1);
         let mut entries = [Entry::ABSENT; SLOTS];
         write(&mut entries, &mut prng);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn no_plain_page_begins_like_a_packed_one() {
+    fn packed_page_magic_is_not_a_valid_plain_page_entry() {
         assert!(Entry::decode(&mut Reader::new(&MAGIC), END).is_err());
     }
 }

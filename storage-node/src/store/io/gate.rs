@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_that_complete_in_any_order_give_one_read() {
+    fn read_is_reassembled_from_slices_that_complete_out_of_order() {
         let mut gate = Gate::default();
         gate.push(Time::ZERO, Lane::Guest, read(10, 11));
         let first = release(&mut gate, Time::ZERO, WINDOW);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn one_failed_slice_fails_the_read_when_all_have_ended() {
+    fn failed_slice_fails_the_read_only_after_all_slices_have_completed() {
         let mut gate = Gate::default();
         gate.push(Time::ZERO, Lane::Guest, read(10, 8));
         let slices = release(&mut gate, Time::ZERO, WINDOW);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_have_priority_and_background_keeps_a_fifth() {
+    fn guest_io_has_priority_and_background_io_gets_20_percent() {
         let mut gate = Gate::default();
         gate.push(Time::ZERO, Lane::Background, read(1000, 400));
         gate.push(Time::ZERO, Lane::Guest, read(1, 400));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn remainder_is_submitted_unsliced_when_overdue_or_light_guest_has_left() {
+    fn rest_of_a_sliced_read_is_submitted_whole_when_overdue_or_throttling_ends() {
         for (now, window) in [(Time::ZERO + GATE_HOLD_MAX, WINDOW), (Time::ZERO, None)] {
             let mut gate = Gate::default();
             gate.push(Time::ZERO, Lane::Background, read(1, 100));

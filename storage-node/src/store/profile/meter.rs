@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn service_times_correct_the_profile_but_queues_and_windows_do_not() {
+    fn device_profile_learns_from_service_times_but_ignores_queueing_and_throttling() {
         let mut rig = Rig::default();
         rig.read(1, 1, false, 100);
         let first = rig.read(1, 256, false, 356);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn an_implausible_figure_is_clamped_until_it_is_measured_again() {
+    fn implausible_latency_is_clamped_until_it_is_measured_again() {
         let mut rig = Rig::default();
         assert_eq!(
             rig.read(1, 1, false, 60_000_000).latency,
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_beside_a_flush_shows_whether_flushes_hold_up_everything() {
+    fn read_concurrent_with_a_flush_detects_whether_flushes_block_other_io() {
         for (order, stalls) in [([(0, 1500), (1, 100)], true), ([(1, 100), (0, 1400)], false)] {
             let mut rig = Rig::default();
             let flush = DiskOp::Flush { token: DiskToken(0) };

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn no_profile_closes_the_window_or_opens_it_without_bound() {
+    fn io_window_stays_within_bounds_for_extreme_or_unknown_device_profiles() {
         assert_eq!(windows(transfer(0, 1 << 40), transfer(1 << 40, 0), None), [32, 2048]);
         let unknown = TransferProfile::default();
         assert_eq!(windows(unknown, unknown, None), [141, 53]);

@@ -54,24 +54,24 @@ mod tests {
     }
 
     #[test]
-    fn blocks_in_any_order_share_a_piece() {
+    fn adjacent_blocks_are_merged_into_one_read_regardless_of_order() {
         assert_eq!(pieces([12, 10, 50, 11]), [(10, 3), (50, 1)]);
     }
 
     #[test]
-    fn a_piece_continues_over_two_blocks_but_not_over_three() {
+    fn merged_read_spans_a_gap_of_two_blocks_but_not_three() {
         assert_eq!(pieces((0..10).chain(12..20).chain(23..40)), [(0, 20), (23, 17)]);
     }
 
     #[test]
-    fn gaps_add_at_most_a_quarter() {
+    fn gaps_add_at_most_25_percent_to_the_blocks_read() {
         let blocks: u32 = pieces((0..100).map(|i| i * 2)).iter().map(|(_, count)| count).sum();
         assert_eq!(blocks, 125);
         assert_eq!(pieces([0, 2]), [(0, 1), (2, 1)]);
     }
 
     #[test]
-    fn no_piece_is_longer_than_a_request() {
+    fn merged_read_never_exceeds_the_maximum_request_size() {
         assert_eq!(pieces((0..100).chain(101..257)), [(0, 256), (256, 1)]);
     }
 }

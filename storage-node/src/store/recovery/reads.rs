@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn no_read_is_longer_than_allowed() {
+    fn recovery_reads_are_split_at_the_maximum_read_size() {
         let mut io = Io::default();
         let mut set = ReadSet::new((0..150).collect());
         set.send(&mut io, 100);

@@ -900,7 +900,7 @@ mod tests {
     }
 
     #[test]
-    fn allocator_never_exceeds_the_current_end() {
+    fn allocator_never_allocates_beyond_its_current_end() {
         for seed in 0..40 {
             let mut prng = Prng::new(seed);
             let blocks = prng.between(200, 3000);

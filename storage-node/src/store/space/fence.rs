@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn freed_blocks_wait_only_for_earlier_reads() {
+    fn reuse_of_freed_blocks_waits_only_for_reads_started_earlier() {
         let mut reads = ReadFence::default();
         assert_eq!(reads.cut(), reads.oldest(), "nothing is in flight");
         let first = reads.begin();

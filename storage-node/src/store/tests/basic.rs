@@ -47,7 +47,7 @@ fn written_data_is_readable_before_and_after_reopen() {
 }
 
 #[test]
-fn the_seal_of_a_volume_without_a_replica_can_be_forgotten() {
+fn seal_can_be_removed_only_when_the_volume_has_no_replica() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     let volume = GROUP.volume;
@@ -115,7 +115,7 @@ fn without_a_replica_nothing_is_written_or_read() {
 }
 
 #[test]
-fn an_idle_log_confirms_its_last_batch_once() {
+fn idle_log_writes_exactly_one_confirmation_for_its_last_batch() {
     let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
     rig.create();
     let before = rig.store.commit_seq().0;

@@ -88,7 +88,7 @@ pub(super) fn a_late_write_changes_nothing(planted: Planted) {
 }
 
 #[test]
-fn a_late_write_is_not_buffered() {
+fn stale_write_does_not_replace_a_newer_buffered_write() {
     a_late_write_changes_nothing(Planted::Nothing);
 }
 
@@ -110,12 +110,12 @@ pub(super) fn a_merge_keeps_what_a_snapshot_shows(planted: Planted) {
 }
 
 #[test]
-fn a_merge_frees_only_blocks_of_its_view() {
+fn merging_buffered_changes_frees_no_block_that_a_snapshot_uses() {
     a_merge_keeps_what_a_snapshot_shows(Planted::Nothing);
 }
 
 #[test]
-fn a_block_that_a_deletion_has_freed_is_not_freed_again_by_the_merge() {
+fn block_freed_by_snapshot_deletion_is_not_freed_again_by_a_merge() {
     let mut rig = buffered_over_snapshot(Planted::Nothing);
     rig.delete(0);
     assert_eq!((rig.store.counters().changes_buffered, rig.store.space().data), (2, 11));
@@ -128,7 +128,7 @@ fn a_block_that_a_deletion_has_freed_is_not_freed_again_by_the_merge() {
 }
 
 #[test]
-fn blocks_shadowed_by_changes_of_a_dead_page_are_counted_once() {
+fn block_counts_stay_correct_after_deleting_a_snapshot_with_buffered_changes() {
     let mut rig = buffered_over_snapshot(Planted::Nothing);
     rig.snapshot(2);
     rig.put(5, 1, 2001);
@@ -184,7 +184,7 @@ fn full_device_reclaims_blocks_replaced_by_buffered_changes() {
 }
 
 #[test]
-fn a_page_that_can_not_be_merged_does_not_keep_a_write_to_a_full_device_waiting() {
+fn write_to_full_device_does_not_hang_on_an_index_page_that_cannot_be_merged() {
     let mut rig = with_buffered_overwrites();
     let home = home_of_first_page(&mut rig);
     fill(&mut rig, home);
@@ -192,7 +192,7 @@ fn a_page_that_can_not_be_merged_does_not_keep_a_write_to_a_full_device_waiting(
 }
 
 #[test]
-fn a_full_device_takes_overwrites_that_make_each_of_its_pages_grow() {
+fn full_device_accepts_overwrites_that_grow_every_index_page() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -218,7 +218,7 @@ fn a_full_device_takes_overwrites_that_make_each_of_its_pages_grow() {
 }
 
 #[test]
-fn a_chunk_that_fills_a_leaf_between_two_others_splits_it_in_three() {
+fn leaf_splits_in_three_when_its_middle_chunk_grows_to_fill_a_leaf() {
     let limits = limits(Planted::Nothing);
     let mut rig = Rig::new(2048, limits, 1);
     rig.create();
@@ -255,7 +255,7 @@ fn a_volume_that_was_written_in_large_requests_has_a_small_index() {
 }
 
 #[test]
-fn random_writes_beyond_memory_cost_little_more_than_their_data_also_after_a_snapshot() {
+fn write_amplification_stays_low_with_a_snapshot_and_an_index_larger_than_memory() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

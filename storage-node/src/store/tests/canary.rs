@@ -102,7 +102,7 @@ fn exhaustive(seed: u64, planted: Planted) -> CrashRun {
 }
 
 #[test]
-fn cutting_power_at_every_operation_catches_each_of_them() {
+fn exhaustive_power_cuts_catch_each_planted_durability_bug() {
     let bugs = [
         Planted::AckBeforeFlush,
         Planted::SkipDataChecksum,
@@ -121,7 +121,7 @@ fn cutting_power_at_every_operation_catches_each_of_them() {
 }
 
 #[test]
-fn each_broken_rule_of_views_is_caught() {
+fn planted_snapshot_view_bugs_are_caught() {
     for planted in [
         Planted::RepairSkipsDescendants,
         Planted::SharedBlockFreed,
@@ -133,7 +133,7 @@ fn each_broken_rule_of_views_is_caught() {
 }
 
 #[test]
-fn each_broken_rule_of_buffered_changes_is_caught() {
+fn planted_bugs_in_buffered_index_changes_are_caught() {
     use super::buffered::{a_late_write_changes_nothing, a_merge_keeps_what_a_snapshot_shows};
     assert!(catch_unwind(|| a_late_write_changes_nothing(Planted::LateWriteBuffered)).is_err());
     assert!(catch_unwind(|| a_merge_keeps_what_a_snapshot_shows(Planted::MergeFreesInherited)).is_err());
@@ -154,7 +154,7 @@ fn early_map_page_eviction_and_truncated_journal_are_caught() {
 }
 
 #[test]
-fn each_broken_rule_of_growth_is_caught() {
+fn planted_device_growth_bugs_are_caught() {
     use super::growth::{crash_run, grow_during_a_round};
     for planted in [
         Planted::GrowthEndLast,
@@ -177,7 +177,7 @@ fn a_record_that_is_committed_before_its_staged_data_is_caught() {
 }
 
 #[test]
-fn a_discard_of_bytes_that_are_needed_is_caught() {
+fn discarding_blocks_that_are_still_in_use_is_caught() {
     assert!(super::discards::crash_run(5, Planted::DiscardByMap).run().is_err());
     assert!(!super::discards::writes_survive_a_late_discard(
         Planted::DiscardUnreserved
@@ -185,7 +185,7 @@ fn a_discard_of_bytes_that_are_needed_is_caught() {
 }
 
 #[test]
-fn returning_a_block_to_a_home_that_is_in_use_is_caught() {
+fn moving_a_block_to_an_occupied_home_location_is_caught() {
     let is_caught = |mut run: CrashRun| {
         run.limits.planted = Planted::HomeInUse;
         run.run().is_err()
@@ -194,7 +194,7 @@ fn returning_a_block_to_a_home_that_is_in_use_is_caught() {
 }
 
 #[test]
-fn each_broken_rule_of_compression_is_caught() {
+fn planted_compression_bugs_are_caught() {
     for planted in [
         Planted::CompressUnverified,
         Planted::CompressStale,

@@ -125,7 +125,7 @@ fn sequential_data_is_skipped_without_loading_its_index() {
 }
 
 #[test]
-fn a_damaged_block_stays_where_it_is_and_is_reported() {
+fn compaction_reports_a_damaged_block_and_does_not_move_it() {
     let mut rig = Rig::new(4096, StoreLimits::tiny(), 5);
     let seqs = fragmented(&mut rig);
     let name = range(0, 40, 1).volume_block(0);
@@ -320,7 +320,7 @@ fn a_power_cut_at_any_point_of_a_move_loses_nothing() {
 }
 
 #[test]
-fn a_power_cut_at_any_point_of_making_room_loses_nothing() {
+fn power_cut_at_any_point_of_region_clearing_loses_nothing() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

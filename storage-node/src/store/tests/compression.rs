@@ -257,7 +257,7 @@ fn half_random_data_takes_half_the_space_also_after_a_restart() {
 }
 
 #[test]
-fn compressed_executable_takes_little_more_than_its_block_frames() {
+fn compressing_an_executable_adds_at_most_10_percent_container_overhead() {
     let program = std::fs::read(std::env::current_exe().unwrap()).unwrap();
     let mut volume = Volume::new(16 << 10);
     let mut frame_bytes = 0;
@@ -281,7 +281,7 @@ fn compressed_executable_takes_little_more_than_its_block_frames() {
 }
 
 #[test]
-fn random_data_is_sampled_once_and_never_written() {
+fn incompressible_data_is_sampled_once_and_never_rewritten() {
     let mut volume = Volume::new(16 << 10);
     volume.fill(8, RANDOM);
     let before = volume.counters();
@@ -327,7 +327,7 @@ fn a_small_cold_read_takes_one_device_read_and_decodes_one_block() {
 }
 
 #[test]
-fn the_devices_thread_decodes_at_most_eight_blocks_of_a_read() {
+fn reads_of_more_than_eight_compressed_blocks_are_decoded_off_the_device_thread() {
     let mut volume = Volume::compressed(16 << 10, 1);
     for (count, jobs) in [(8, 0), (9, 1)] {
         volume.rig.submit(read_of(0, count));
@@ -406,7 +406,7 @@ fn a_rebuild_fits_onto_a_device_smaller_than_the_raw_replica() {
 }
 
 #[test]
-fn random_bytes_fill_the_device_leave_room_for_repairs_and_can_be_discarded() {
+fn device_filled_by_incompressible_overwrites_still_accepts_repairs_and_discards() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -445,7 +445,7 @@ fn blocked_write_fails_when_compression_frees_nothing() {
 }
 
 #[test]
-fn data_is_cold_after_an_hour_or_on_a_tight_device_after_a_minute() {
+fn data_is_compressed_after_an_hour_or_after_a_minute_when_space_is_low() {
     let mut volume = Volume::new(8 << 10);
     volume.write(0, 100, HALF).unwrap();
     volume.wait(59 * MINUTE);
@@ -463,7 +463,7 @@ fn data_is_cold_after_an_hour_or_on_a_tight_device_after_a_minute() {
 }
 
 #[test]
-fn an_excluded_volume_stays_as_it_is_but_loses_its_garbage() {
+fn volume_excluded_from_compression_keeps_new_writes_raw_but_is_garbage_collected() {
     let mut volume = Volume::compressed(8 << 10, 1);
     volume.set_policy(excluding_the_volume(), true);
     (0..128).for_each(|block| volume.write(2 * block, 1, HALF).unwrap());
@@ -477,7 +477,7 @@ fn an_excluded_volume_stays_as_it_is_but_loses_its_garbage() {
 }
 
 #[test]
-fn a_request_compresses_hot_data_and_reports_its_progress() {
+fn manual_compaction_compresses_hot_data_and_reports_progress() {
     let mut volume = Volume::new(8 << 10);
     let policy = CompressionPolicy {
         compact: [(GROUP.volume, 9)].into(),
@@ -494,7 +494,7 @@ fn a_request_compresses_hot_data_and_reports_its_progress() {
 }
 
 #[test]
-fn a_new_replica_stays_raw_until_a_later_policy_includes_it() {
+fn new_replica_stays_uncompressed_until_a_later_policy_includes_it() {
     let mut volume = Volume::with_new_replica(8 << 10);
     volume.fill(1, HALF);
     for expected in [0, 256] {

@@ -153,7 +153,7 @@ fn space_that_was_freed_before_a_restart_is_discarded_even_if_its_map_pages_are_
 }
 
 #[test]
-fn a_write_that_needs_the_blocks_of_a_discard_waits_for_them() {
+fn write_that_needs_space_being_discarded_waits_for_the_discard() {
     let mut rig = with_data(limits());
     free_chunk(&mut rig, 0);
     let mut reference = with_data(limits());

@@ -135,13 +135,13 @@ fn silent_losses(planted: Planted) -> usize {
 }
 
 #[test]
-fn flipped_bit_in_last_commit_yields_doubt_or_mark() {
+fn bit_flip_in_last_commit_never_loses_a_write_silently() {
     assert_eq!(silent_losses(Planted::Nothing), 0);
 }
 
 #[cfg(feature = "canary")]
 #[test]
-fn forgotten_doubts_and_missing_marks_are_caught() {
+fn planted_bugs_that_lose_writes_silently_are_caught() {
     assert!(silent_losses(Planted::DoubtForgotten) > 0);
     assert!(silent_losses(Planted::LostCommitsUnmarked) > 0);
 }
@@ -170,7 +170,7 @@ fn damage_to_last_commit_is_remembered_through_power_cuts_during_recovery() {
 }
 
 #[test]
-fn corrupt_record_is_remembered_if_a_torn_write_replaces_only_its_bad_sector() {
+fn log_corruption_is_still_reported_after_a_torn_write_replaces_the_bad_sector() {
     let (mut device, blocks) = acknowledged();
     let at = *blocks
         .iter()
@@ -227,7 +227,7 @@ fn damaged_write_keeps_old_content_and_rest_of_its_batch_applies() {
 
 /// The checkpoint may have taken the blocks that the batch has freed, so their old content can't come back.
 #[test]
-fn batch_that_was_durable_before_a_checkpoint_ended_is_not_skipped() {
+fn damaged_batch_that_was_durable_before_checkpoint_end_is_applied_not_rolled_back() {
     let mut rig = Rig::new(600, limits(Planted::Nothing), 1);
     rig.create();
     rig.write(0, 0, 1, 1);
@@ -255,7 +255,7 @@ fn batch_that_was_durable_before_a_checkpoint_ended_is_not_skipped() {
 }
 
 #[test]
-fn full_device_keeps_doubts_of_many_power_cuts() {
+fn full_device_records_all_writes_in_doubt_across_many_power_cuts() {
     let mut rig = Rig::new(400, limits(Planted::Nothing), 1);
     rig.create();
     let mut seq = 1;
@@ -321,7 +321,7 @@ fn verify(rig: &mut Rig) {
 }
 
 #[test]
-fn reverted_disk_keeps_its_low_commit_through_restarts_and_new_writes() {
+fn rolled_back_disk_stays_detectable_across_restarts_and_new_writes() {
     let mut rig = Rig::new(600, limits(Planted::Nothing), 1);
     rig.create();
     verify(&mut rig);

@@ -119,7 +119,7 @@ fn sampled_power_cuts_are_safe_while_random_bytes_fill_compressed_device() {
 
 /// With the rig's short ages, failed rewrites are retried more than 10,000 times before the write's deadline.
 #[test]
-fn a_write_stops_waiting_while_rewrites_keep_failing() {
+fn write_does_not_wait_forever_while_compression_rewrites_keep_failing() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

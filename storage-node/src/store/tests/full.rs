@@ -24,7 +24,7 @@ pub(super) fn fill(rig: &mut Rig, from: u32, seq: u64) -> u32 {
 }
 
 #[test]
-fn a_full_device_reads_overwrites_and_discards_and_then_has_space_again() {
+fn full_device_serves_reads_and_overwrites_and_regains_space_after_a_discard() {
     let limits = StoreLimits {
         overwrite_reserve_blocks: 64,
         ..StoreLimits::tiny()
@@ -90,7 +90,7 @@ fn full_device_accepts_repair_copies_and_then_overwrites() {
 }
 
 #[test]
-fn the_headroom_is_closed_to_new_data_and_open_to_copies_and_overwrites() {
+fn headroom_is_reserved_for_repair_copies_and_overwrites() {
     use crate::host::ReplicaStore;
 
     let limits = StoreLimits {
@@ -304,7 +304,7 @@ fn index_pages_are_evicted_and_reloaded() {
 }
 
 #[test]
-fn zeroes_are_written_ahead_of_the_data_and_never_over_it() {
+fn prezeroing_runs_and_never_overwrites_data() {
     let limits = StoreLimits {
         zero_ahead: true,
         ..StoreLimits::tiny()

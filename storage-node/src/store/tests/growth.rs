@@ -55,7 +55,7 @@ pub(super) fn crash_run(planted: Planted) -> CrashRun {
 }
 
 #[test]
-fn a_power_cut_at_any_operation_of_a_growth_leaves_either_size_and_all_data() {
+fn power_cut_during_device_growth_keeps_all_data_and_the_old_or_new_size() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -160,7 +160,7 @@ fn a_device_that_has_shrunk_to_its_former_size_is_refused() {
 }
 
 #[test]
-fn a_store_grows_to_the_largest_size_and_its_reserve_stays_within_the_bound() {
+fn store_grows_to_the_maximum_device_size_with_bounded_reserved_space() {
     let mut rig = with_replica(4096, StoreLimits::default());
     for added in [GROWTH_BLOCKS_MIN, 1 << 15, 1 << 28, DEVICE_BLOCKS_MAX] {
         let before = rig.store.space();
@@ -205,7 +205,7 @@ pub(super) fn grow_during_a_round(planted: Planted, added: u64, restarts: bool) 
 }
 
 #[test]
-fn the_journal_of_the_map_loses_no_page_in_a_growth() {
+fn free_space_map_journal_loses_no_page_during_device_growth() {
     for restarts in [false, true] {
         grow_during_a_round(Planted::Nothing, 5000, restarts);
     }

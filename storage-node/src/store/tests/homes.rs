@@ -164,7 +164,7 @@ fn layout_becomes_sequential_again_after_burst_fills_home_locations() {
 }
 
 #[test]
-fn blocks_return_when_the_snapshots_that_held_their_homes_are_deleted() {
+fn displaced_blocks_move_back_after_snapshots_using_their_locations_are_deleted() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -228,7 +228,7 @@ fn damaged_displaced_block_stays_and_is_reported() {
 }
 
 #[test]
-fn a_read_over_gaps_that_fails_is_repeated_without_them() {
+fn failed_read_that_spans_gaps_is_retried_without_the_gaps() {
     let mut volume = Volume::with_strays();
     let before = volume.rig.store.counters().device_reads;
     let expected = match volume.rig.read(0, 0, 32) {
@@ -262,7 +262,7 @@ fn begin_step(operations: u64) -> (Volume, u64) {
 }
 
 #[test]
-fn a_write_error_at_any_point_of_a_step_stops_the_store_and_gets_a_response() {
+fn write_error_during_homing_stops_the_store_and_fails_the_request() {
     for operations in (0..120).step_by(17) {
         let (mut volume, ticket) = begin_step(operations);
         let rig = &mut volume.rig;
@@ -309,7 +309,7 @@ fn replica_dropped_during_homing_leaks_nothing() {
 }
 
 #[test]
-fn power_cuts_during_homing_change_nothing() {
+fn power_cuts_during_homing_preserve_contents() {
     let mut volume = Volume::new(700, 1, limits());
     (0..256).step_by(32).for_each(|block| volume.rig.put(block, 1, 2));
     let before = Model::observe(&mut volume.rig).unwrap();

@@ -19,7 +19,7 @@ const TEBIBYTE: u64 = 1 << 28;
 const CHUNKS: u32 = 1 << 14;
 
 #[test]
-fn trimming_a_volume_as_large_as_a_tebibyte_device_leaves_memory_flat() {
+fn trimming_a_tebibyte_volume_keeps_index_memory_bounded() {
     let limits = StoreLimits {
         index_memory_max: 256 << 10,
         ..StoreLimits::default()
@@ -154,7 +154,7 @@ fn leaves() -> Rig {
 }
 
 #[test]
-fn a_batch_that_empties_a_leaf_may_write_to_its_range() {
+fn batch_can_empty_an_index_leaf_and_then_write_to_its_key_range() {
     let mut rig = leaves();
     // Alone in the last leaf: a split leaves the last chunk there.
     let last = 99;
@@ -289,7 +289,7 @@ fn index_pages_leave_memory_while_a_batch_is_in_flight() {
 }
 
 #[test]
-fn changes_wait_for_a_checkpoint_that_takes_long() {
+fn slow_checkpoint_throttles_writes_to_bound_dirty_index_pages() {
     let limits = StoreLimits {
         index_memory_max: 1 << 20,
         checkpoint_dirty_pages: 50,

@@ -150,7 +150,7 @@ fn a_sparse_file_is_written_near_its_end_by_the_real_driver_and_read_back() {
 }
 
 #[test]
-fn a_device_with_data_in_every_page_of_its_map_opens_and_writes_at_a_bounded_cost() {
+fn open_and_checkpoint_costs_stay_bounded_with_data_in_every_free_space_map_page() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }

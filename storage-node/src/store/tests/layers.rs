@@ -182,7 +182,7 @@ fn a_page_that_can_not_be_read_does_not_stop_a_drop() {
 }
 
 #[test]
-fn a_leaf_that_can_not_be_read_holds_up_no_other_drop() {
+fn unreadable_index_leaf_does_not_block_dropping_another_replica() {
     let mut rig = two_replicas(2048).reopen(true);
     rig.settle();
     let index = &rig.store.engine().expect("it is open").cx.index;

@@ -73,7 +73,7 @@ fn lost_block_is_reported_without_a_read_and_after_restarts() {
 }
 
 #[test]
-fn loss_report_ends_with_last_marker() {
+fn loss_is_no_longer_reported_once_the_last_loss_marker_is_removed() {
     let requests = [
         copy_request(0, 256, 1, 5),
         write_request(0, 256, 1, 7),
@@ -96,7 +96,7 @@ fn loss_report_ends_with_last_marker() {
 }
 
 #[test]
-fn a_marker_in_a_snapshot_is_reported_until_no_view_has_it() {
+fn loss_marker_in_a_snapshot_is_reported_until_no_view_contains_it() {
     let mut rig = with_markers(LARGE, Planted::Nothing);
     rig.snapshot(1);
     rig.snapshot(2);

@@ -42,7 +42,7 @@ fn kept(rig: &Rig) -> [Option<u64>; 3] {
 }
 
 #[test]
-fn the_newest_note_stays_as_long_as_its_subject() {
+fn newest_metadata_note_is_kept_until_its_replica_or_volume_is_removed() {
     let mut rig = Rig::new(600, StoreLimits::tiny(), 1);
     for subject in SUBJECTS {
         for incarnation in [1, 3, 2] {
@@ -71,7 +71,7 @@ fn the_newest_note_stays_as_long_as_its_subject() {
 }
 
 #[test]
-fn a_full_device_refuses_notes_of_new_volumes_before_those_of_old_ones() {
+fn full_device_refuses_metadata_notes_of_new_volumes_but_updates_existing_ones() {
     let limits = StoreLimits {
         overwrite_reserve_blocks: 128,
         ..StoreLimits::tiny()

@@ -11,7 +11,7 @@ use crate::store::{StoreLimits, StoreState};
 use crate::testing::MemoryDevice;
 
 #[test]
-fn a_long_log_is_read_ahead_and_index_pages_for_many_batches_together() {
+fn replay_of_a_long_log_batches_its_log_and_index_reads() {
     let limits = StoreLimits::default();
     let mut rig = Rig::new(20_000, limits, 1);
     rig.create();
@@ -40,7 +40,7 @@ fn a_long_log_is_read_ahead_and_index_pages_for_many_batches_together() {
 /// A group's replica goes and comes back while its leaf is the only one in memory: the leaf that takes its range over
 /// has to be read in the middle of what is applied together.
 #[test]
-fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
+fn replay_loads_the_leaf_that_takes_over_the_range_of_a_removed_leaf() {
     let limits = StoreLimits {
         leaf_bytes_max: 256,
         checkpoint_log_pages: 12,

@@ -253,7 +253,7 @@ fn busy_device_spaces_watermark_checkpoints_by_their_cost() {
 }
 
 #[test]
-fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
+fn busy_volume_does_not_evict_idle_volumes_from_the_recent_changes_list() {
     let mut rig = scattered(0, 4096);
     let idle = (100..1100).map(|volume| GroupId {
         volume: VolumeId(volume),
@@ -311,7 +311,7 @@ fn corrupt_changes_list_block_falls_back_to_index_walk() {
 }
 
 #[test]
-fn a_copy_that_replaces_a_newer_block_shows_in_the_list() {
+fn resync_copy_over_a_newer_block_is_reflected_in_the_recent_changes_list() {
     let mut rig = scattered(3, 64);
     rig.call(StoreRequest::CopyHole {
         group: GROUP,
@@ -327,7 +327,7 @@ fn a_copy_that_replaces_a_newer_block_shows_in_the_list() {
 }
 
 #[test]
-fn a_chunk_with_very_many_changes_is_listed_from_its_pages() {
+fn chunk_with_too_many_recent_changes_is_listed_from_its_index_pages() {
     let mut rig = scattered(0, 1 << 20);
     let last = RECENT_CHUNK_CHANGES_MAX as u64 + 2;
     for seq in 1..=last {
@@ -350,7 +350,7 @@ fn beyond_the_list(index_memory_max: usize) -> Rig {
 }
 
 #[test]
-fn a_walk_reads_each_index_page_once_however_little_memory_there_is() {
+fn index_walk_reads_each_page_once_even_with_little_memory() {
     for (memory, runs_max) in [(0, 1920), (0, 300), (40 << 10, 1920), (1 << 30, 1920)] {
         let mut rig = beyond_the_list(memory);
         let runs = list_part(&mut rig, GROUP, (Cursor::default(), Cursor::END), version(1), runs_max);
@@ -361,7 +361,7 @@ fn a_walk_reads_each_index_page_once_however_little_memory_there_is() {
 }
 
 #[test]
-fn a_walk_reads_several_pages_at_a_time_and_none_that_it_does_not_need() {
+fn index_walk_reads_pages_concurrently_and_skips_unneeded_ones() {
     let mut rig = beyond_the_list(1 << 30);
     let at = |block| Cursor {
         chunk: ChunkIndex(2),
@@ -389,7 +389,7 @@ fn a_walk_reads_several_pages_at_a_time_and_none_that_it_does_not_need() {
 }
 
 #[test]
-fn a_walk_leaves_the_pages_of_guests_in_memory() {
+fn index_walk_does_not_evict_pages_cached_for_guest_reads() {
     let mut rig = beyond_the_list(48 << 10);
     let guest = |rig: &mut Rig| {
         let before = rig.store.counters().index_loads;

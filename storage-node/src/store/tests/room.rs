@@ -156,7 +156,7 @@ fn a_full_file_is_opened_after_a_power_cut_at_any_operation() {
 }
 
 #[test]
-fn a_file_that_is_used_to_its_last_block_is_opened_again() {
+fn backing_file_used_up_to_its_last_block_can_be_reopened() {
     let mut rig = Rig::new(1024, limits(), 1);
     rig.create();
     let blocks = fill(&mut rig, 0, 40);

@@ -523,7 +523,7 @@ fn test_images_cover_multi_page_records_and_log_run_changes() {
 /// fails again: the torn batch looks like the last one once more, and what was acknowledged must not
 /// vanish. Once the checkpoint after opening is durable, nobody needs what was lost.
 #[test]
-fn a_torn_batch_whose_successor_was_lost_is_found_out() {
+fn lost_log_write_after_a_torn_batch_is_detected_or_survived() {
     let mut found = 0;
     let mut survived = 0;
     for seed in 0..40 {
@@ -657,7 +657,7 @@ fn damaged_map_page_copy_is_survived_and_rewritten() {
 
 /// A device so large that its map has many pages: what one write has of them is never all there is of a page.
 #[test]
-fn no_write_has_both_copies_of_a_map_page() {
+fn two_copies_of_a_map_page_are_never_in_the_same_device_write() {
     const PAGES: u64 = 60;
     let mut rig = Rig::new(PAGES * MAP_PAGE_BLOCKS, limits(), 1);
     rig.create();

@@ -601,7 +601,7 @@ fn only_one_scrub_runs_at_a_time() {
 }
 
 #[test]
-fn a_store_that_has_stopped_writing_is_still_verified() {
+fn scrub_still_finds_damage_after_a_write_error_has_stopped_the_store() {
     let mut rig = filled(StoreLimits::tiny());
     rig.submit(write_request(0, 0, 4, 99));
     while rig.step_with(|op| matches!(op, DiskOp::Write { .. }).then(Fault::default)) {}

@@ -140,7 +140,7 @@ fn a_failed_slice_stops_the_store_at_once_and_no_further_slice_is_written() {
 }
 
 #[test]
-fn staged_data_never_makes_a_device_reject_what_fits() {
+fn staging_of_large_writes_does_not_reduce_usable_capacity() {
     let accepted = |has_quiet_guest: bool| {
         let mut rig = rig_of(2048, StoreLimits::tiny());
         for round in 0..16 {
@@ -164,7 +164,7 @@ fn staged_data_never_makes_a_device_reject_what_fits() {
 }
 
 #[test]
-fn beside_another_guest_a_batch_frees_one_chunk_and_small_writes_pass_the_discards() {
+fn discards_are_limited_to_one_chunk_per_batch_while_another_guest_is_active() {
     let batches = |has_other_guest: bool| {
         let mut rig = rig_of(32 << 10, StoreLimits::default());
         (0..8).for_each(|chunk| drop(rig.write(chunk, 0, 4, 1)));
@@ -185,7 +185,7 @@ fn beside_another_guest_a_batch_frees_one_chunk_and_small_writes_pass_the_discar
 }
 
 #[test]
-fn the_benchmark_measures_every_figure_and_leaves_data_and_free_space_as_they_were() {
+fn benchmark_fills_the_device_profile_without_changing_data_or_free_space() {
     let mut rig = rig_of(32 << 10, StoreLimits::default());
     rig.write(0, 0, 256, 1);
     let space = rig.store.space();

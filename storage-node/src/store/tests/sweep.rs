@@ -313,7 +313,7 @@ fn blocks_of_index_page_unreadable_during_free_are_reclaimed_at_next_open() {
 }
 
 #[test]
-fn nothing_is_swept_while_a_part_of_the_index_can_not_be_read() {
+fn orphaned_blocks_are_not_freed_while_part_of_the_index_is_unreadable() {
     let whole = device();
     let (_, pages) = parts(&whole);
     let mut device = whole;
@@ -468,7 +468,7 @@ fn swept_blocks_are_not_reused_before_a_checkpoint_drops_them() {
 /// A batch gives back what stood at a place, the log goes on there, and when it is replayed the page that says so is
 /// lost.
 #[test]
-fn block_freed_under_lost_page_stays_with_the_log_that_reused_it() {
+fn block_reused_by_the_log_is_not_freed_when_replay_loses_its_old_index_page() {
     let mut met = 0;
     for seed in 0..cairn_testkit::seeds(3, 12) {
         let limits = StoreLimits {

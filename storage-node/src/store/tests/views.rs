@@ -124,7 +124,7 @@ fn a_snapshot_keeps_its_blocks_until_it_is_deleted() {
 }
 
 #[test]
-fn a_version_of_another_view_is_refused() {
+fn write_with_a_version_outside_its_view_is_refused() {
     let mut rig = with_snapshot();
     assert!(matches!(
         rig.write(0, 0, 1, 1002),
@@ -161,7 +161,7 @@ fn damage_found_via_head_is_reported_and_repaired_in_originating_view() {
 }
 
 #[test]
-fn compaction_moves_a_block_in_all_its_pages_unless_they_are_many() {
+fn compaction_moves_a_shared_block_unless_too_many_index_pages_reference_it() {
     for (pages, expected) in [(MOVE_PAGES_MAX, 8), (MOVE_PAGES_MAX + 1, 0)] {
         let mut rig = empty(2048);
         (0..8).for_each(|block| rig.put(7 - block, 1, 1));
@@ -196,7 +196,7 @@ fn change_list_reads_only_changed_pages_even_after_snapshot_deletion() {
 }
 
 #[test]
-fn the_largest_table_survives_in_log_and_checkpoint_and_a_read_loads_one_page() {
+fn view_table_with_maximum_snapshots_survives_restart_and_a_read_loads_one_page() {
     let mut rig = empty(2048);
     rig.put(0, 2, 1);
     let last = SNAPSHOTS_PER_VOLUME_MAX as u32;
@@ -212,7 +212,7 @@ fn the_largest_table_survives_in_log_and_checkpoint_and_a_read_loads_one_page() 
 }
 
 #[test]
-fn a_discard_of_whole_chunks_hides_the_snapshot_and_takes_no_index_page() {
+fn whole_chunk_discard_masks_snapshot_data_without_a_new_index_page() {
     let mut rig = with_snapshot();
     rig.commit(write(
         Layer(1),
@@ -285,7 +285,7 @@ fn sync_mark_is_dropped_with_replica_and_checkpoint_runs_on_request() {
 }
 
 #[test]
-fn unreadable_page_still_belongs_to_its_view() {
+fn unreadable_index_page_fails_io_and_snapshot_deletion_frees_none_of_its_blocks() {
     let mut rig = with_snapshot().cold();
     let bad = rig.page_home(1);
     let read = StoreRequest::Read {
@@ -312,7 +312,7 @@ fn unreadable_page_still_belongs_to_its_view() {
 }
 
 #[test]
-fn replica_that_missed_the_end_of_a_branch_is_recreated() {
+fn replica_that_missed_cleanup_of_a_deleted_snapshot_branch_must_be_recreated() {
     for has_seen_deletion in [false, true] {
         let mut rig = with_snapshot();
         rig.commit(views_request(
@@ -341,7 +341,7 @@ fn replica_that_missed_the_end_of_a_branch_is_recreated() {
 }
 
 #[test]
-fn an_old_table_that_has_a_deleted_snapshot_is_refused() {
+fn outdated_view_table_containing_a_deleted_snapshot_is_refused() {
     let mut rig = with_snapshot();
     let old = rig.views();
     rig.delete(0);
@@ -353,7 +353,7 @@ fn an_old_table_that_has_a_deleted_snapshot_is_refused() {
 }
 
 #[test]
-fn a_short_removal_does_not_wait_for_a_long_one() {
+fn short_snapshot_deletion_does_not_wait_for_a_long_one_in_another_group() {
     let mut rig = empty(1024);
     let group = GroupId {
         index: GroupIndex(9),
@@ -424,7 +424,7 @@ fn any_table(prng: &mut Prng) -> ViewTable {
 }
 
 #[test]
-fn no_sequence_of_tables_makes_the_store_free_a_block_twice() {
+fn no_sequence_of_view_tables_causes_a_double_free() {
     let mut prng = Prng::new(1);
     let mut rig = empty(1024);
     let mut astray = 0;

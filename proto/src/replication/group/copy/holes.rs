@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn list_yields_the_holes_of_a_range_and_omitted_blocks_were_never_written() {
+    fn hole_scan_returns_zeroed_ranges_and_treats_unlisted_blocks_as_unwritten() {
         let zero = state(Content::Zero, 7);
         let data = state(Content::Data(Checksum(1)), 8);
         let runs = [

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_but_one_record_is_searched_only_at_valid_locations() {
+    fn log_lookahead_searches_a_bounded_set_of_valid_locations() {
         let ahead = LogAhead {
             next: 10,
             run_left: 3,

@@ -349,7 +349,7 @@ proptest! {
 }
 
 #[test]
-fn first_page_identifies_owner_location_and_commit() {
+fn batch_header_peek_returns_commit_and_locations_only_for_its_own_device() {
     let header = header(vec![50, 60]);
     let (bytes, _) = header.encode(&[]);
     let first = &bytes[..BLOCK_BYTES];
@@ -371,7 +371,7 @@ fn first_page_identifies_owner_location_and_commit() {
 }
 
 #[test]
-fn every_flipped_bit_is_corruption_and_no_mix_of_whole_sectors_is() {
+fn bit_flips_are_classified_as_corruption_but_torn_writes_are_not() {
     let header = header(vec![50]);
     let tag = Tag::new(header.device, header.seq, header.previous_crc, false);
     let (written, _) = header.encode(&[Record::Skipped(Vec::from_iter(0..1500))]);

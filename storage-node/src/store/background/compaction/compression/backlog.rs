@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn rewrites_that_keep_failing_count_as_lag() {
+    fn repeatedly_failing_rewrites_count_as_compression_lag() {
         let mut backlog = Backlog::new(StoreLimits::default().compression);
         for hours in 0..4 {
             backlog.note_rewrite(Time::ZERO + hours * HOUR, false);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_is_written_constantly_is_due_only_for_its_old_writes() {
+    fn constantly_written_chunk_is_due_for_compression_only_for_its_old_writes() {
         let minute = |number| Time::ZERO + Duration::from_secs(60 * number);
         let mut queue = PageQueue::default();
         for number in 0..90 {

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_is_due_after_eight_blocks_for_each_written_page() {
+    fn homing_pass_is_due_once_written_pages_average_eight_written_blocks() {
         let limits = StoreLimits::default().homing;
         let mut backlog = Backlog::default();
         for round in 1..=8 {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_chunk_does_not_wait_for_a_pass() {
+    fn hot_chunk_is_scheduled_for_homing_without_waiting_for_a_pass() {
         let limits = StoreLimits::default().homing;
         let mut backlog = Backlog::default();
         backlog.note_write(page(0, 0), 1, &limits);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_chunks_is_bounded() {
+    fn homing_backlog_tracks_a_bounded_number_of_chunks() {
         let mut backlog = Backlog::default();
         (0..HOMING_CHUNKS_MAX as u32 + 10).for_each(|chunk| backlog.add(page(chunk, 0)));
         assert_eq!(backlog.chunks.len(), HOMING_CHUNKS_MAX);

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn twelve_blocks_define_a_home_extent_with_small_margin() {
+    fn home_extent_needs_twelve_aligned_blocks_and_reaches_sixteen_blocks_further() {
         let with_aligned = |blocks| page(|slot| if slot < blocks { 1000 + slot } else { 5000 + 2 * slot });
         assert_eq!(strays(&with_aligned(11)), []);
         let expected: Vec<_> = (12..28).map(|slot| (slot, 1000 + u64::from(slot))).collect();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn displaced_block_belongs_to_enclosing_home_not_larger_neighbour() {
+    fn displaced_block_is_assigned_to_the_enclosing_extent_not_a_larger_neighbour() {
         let page = page(|slot| match slot {
             35 => 9000,
             ..40 => 1000 + slot,
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn inherited_blocks_show_the_home_but_only_own_blocks_move() {
+    fn inherited_blocks_help_locate_the_home_extent_but_are_not_moved() {
         let shown = page(|slot| {
             if slot == 7 || slot == 9 {
                 9000 - slot

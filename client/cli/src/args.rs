@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_argument_tree_is_consistent() {
+    fn argument_definitions_pass_clap_debug_assertions() {
         Cli::command().debug_assert();
     }
 
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn each_command_that_a_message_or_a_guide_names_exists() {
+    fn commands_quoted_in_messages_and_guides_exist() {
         assert!(check_hint("volume frob").is_err() && check_hint("volume delete {name} --never").is_err());
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut paths = Vec::from(
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_runs_a_node_and_old_or_abbreviated_commands_are_refused() {
+    fn serve_node_parses_and_obsolete_or_abbreviated_commands_are_refused() {
         let Command::Serve(ServeCommand::Node(node)) = parse("cairn serve node --device a --device b").command else {
             panic!("not node")
         };
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_created_with_a_size() {
+    fn volume_create_parses_size_and_rejects_invalid_size_or_replica_count() {
         let Command::Volume(VolumeCommand::Create(create)) = parse("cairn volume create demo 10GiB").command else {
             panic!("not create")
         };

@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shell_gets_a_script_that_knows_the_commands() {
+    fn completion_script_of_each_shell_contains_the_subcommands() {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let script = script(shell);
             for word in ["volume", "resize", "inspect", "wipe-foreign"] {

@@ -211,7 +211,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn replicas_are_not_called_in_sync_before_they_are_compared() {
+    fn health_is_shown_as_unknown_while_replicas_are_being_compared() {
         let comparing = VolumeHealth {
             state: Health::Unknown.into(),
             groups_comparing: 1,

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_is_reported_to_a_log() {
+    fn progress_log_line_shows_bytes_and_percentage() {
         let bar = ProgressBar::hidden()
             .with_prefix("reading the data")
             .with_position(1 << 30);

@@ -372,7 +372,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_drain_reports_progress_and_what_it_waits_for() {
+    fn drain_table_shows_progress_and_reason_for_blocked_drain() {
         let drain = |replicas_left, replicas_moving, state: DrainState| Drain {
             node: "node-3".to_string(),
             state: state.into(),

@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_screen_shows_both_tables_and_fits_any_terminal() {
+    fn top_renders_volume_and_device_tables_and_survives_tiny_terminals() {
         let write = Some(IoLoad {
             iops: 47,
             mean_us: 41_000,

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_a_path_or_a_table() {
+    fn device_entry_parses_from_path_string_or_toml_table() {
         let text = "devices = [\"/a\", { path = \"/b\", write_cache = \"none\" }]\n";
         let section: NodeSection = toml::from_str(text).unwrap();
         assert_eq!(section.devices[0], PathBuf::from("/a").into());

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kek_is_found_in_its_section_or_else_in_the_directory() {
+    fn key_encryption_key_is_looked_up_in_config_section_then_in_kek_dir() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let text = "version = 1\nkek_dir = '.'\n[keys]\na.file = 'other'\nb.command = ['bin/kms', 'x/y']\nc = {}\n";

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peer_port_is_on_the_address_of_the_host() {
+    fn peer_listen_address_defaults_to_the_hosts_non_loopback_ip() {
         for (sections, expected) in [
             ("[mover]\nmetrics = '127.0.0.1:9404'", "0.0.0.0:7405"),
             ("[mover]\nmetrics = '10.0.0.4:9404'", "10.0.0.4:7405"),

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_others_have_planted_or_can_change_is_refused() {
+    fn dev_directory_writable_by_others_or_containing_a_symlink_is_refused() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("d");
         let layout = Layout::new(Some(&dir)).unwrap();

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_in_use_is_refused_and_names_its_user() {
+    fn locked_directory_is_refused_with_pid_of_lock_holder() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(&dir.path().join("c"))).unwrap();
         layout.create().unwrap();

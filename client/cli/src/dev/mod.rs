@@ -539,7 +539,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_memory_shrinks_with_the_host_and_an_explicit_one_must_fit() {
+    fn default_node_memory_scales_with_host_ram_and_oversized_value_is_refused() {
         let mib = |mib: u64| ByteSize(mib << 20);
         let by_default = |host, nodes| node_memory(None, Some(mib(host)), nodes).unwrap();
         assert_eq!(by_default(65_536, 2), mib(256));

@@ -89,7 +89,7 @@ fn each_page_is_in_the_index() {
 }
 
 #[test]
-fn each_problem_has_a_section_an_alert_and_tests_of_both() {
+fn each_problem_code_has_a_tested_runbook_section_and_alert_rule() {
     let page = read("client/guide/operate/troubleshooting.md");
     let [rules, rule_tests] =
         ["yml", "test.yml"].map(|end| read(format!("client/deploy/prometheus/cairn.rules.{end}")));
@@ -136,7 +136,7 @@ fn metrics_in(text: &str, quote: char) -> Vec<String> {
 }
 
 #[test]
-fn the_catalog_has_the_metrics_of_the_code_and_of_the_guide() {
+fn metric_catalog_matches_metrics_in_code_and_guide() {
     let sources = ["client", "meta", "proto", "storage-node"].map(|dir| files(dir, "rs"));
     let mut in_code = BTreeSet::new();
     for path in sources.concat() {

@@ -106,7 +106,7 @@ mod tests {
     const ADDRESS: &str = "10.0.0.1:7401";
 
     #[test]
-    fn an_interrupted_creation_is_repeated_or_finished() {
+    fn interrupted_cluster_creation_is_retried_or_completed() {
         let dir = tempfile::tempdir().unwrap();
         let host = DataDir(dir.path());
         std::fs::write(host.staged_key_file(), "half a key").unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_has_lost_its_metadata_creates_no_cluster() {
+    fn cluster_creation_is_refused_on_a_host_that_lost_its_metadata() {
         let dir = tempfile::tempdir().unwrap();
         let host = DataDir(dir.path());
         host.create_cluster(None, ADDRESS).unwrap();

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_action_of_the_console_is_a_command_and_a_call() {
+    fn each_console_action_maps_to_a_valid_cli_command_and_rpc() {
         for (call, args) in cairn_console::examples() {
             assert!(Rpc::ALL.iter().any(|rpc| format!("{rpc:?}") == call), "{call}");
             let line = ["cairn".to_string()].into_iter().chain(args);

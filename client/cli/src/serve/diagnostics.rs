@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_log_keeps_its_end_and_long_metrics_are_cut_to_fit() {
+    fn diagnostics_keep_the_log_tail_and_truncate_oversized_metrics() {
         let line = |n: u64| format!("ä {:x}\n", cairn_proto::checksum::element_hash([n]));
         (0..50_000).for_each(|n| RecentLog.write_all(line(n).as_bytes()).unwrap());
         let own = Diagnostics::unpack(&Diagnostics::collect()).unwrap();

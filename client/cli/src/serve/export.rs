@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_complete_and_override_the_file() {
+    fn flags_extend_and_override_config_file() {
         let file = "version = 1\n[cluster]\nmeta = ['h:1']\n[export]\nnbd_unix = '/s'\nvolumes = ['a', 'b']\n";
         let config = parse("cairn serve export --nbd-tcp 127.0.0.1:10809", file).unwrap();
         assert_eq!(
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn nvme_needs_consent_to_plain_text_and_an_unrestricted_export() {
+    fn nvme_requires_plaintext_opt_in_and_refuses_read_only_or_volume_filter() {
         let export = |flags: &str, keys: &str| {
             let file = format!("version = 1\n[export]\ndir = '/d'\nnvme_tcp = '10.0.0.4:4420'\n{keys}\n");
             parse(&format!("cairn serve export {flags}"), &file)

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_complete_and_override_the_file() {
+    fn flags_extend_and_override_config_file() {
         let file = "version = 1\n[meta]\nid = 2\ndir = '/d'\nlisten = '127.0.0.1:1'\n";
         let config = parse("cairn serve meta --listen 127.0.0.1:9", file).unwrap();
         assert_eq!((config.id, config.listen.port()), (Some(2), 9));

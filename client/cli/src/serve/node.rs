@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_complete_and_override_the_file() {
+    fn flags_extend_and_override_config_file() {
         let file = "version = 1\n\
              [node]\nname = 'a'\nlisten = '127.0.0.1:1'\ndevices = ['/x', '/y']\ndevice_size = '1G'\nrack = 'r'\n";
         let config = parse("cairn serve node", file).unwrap();

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_names_only_its_own_keys_that_wait_for_a_restart() {
+    fn reload_lists_only_this_services_changed_settings_that_need_a_restart() {
         let parse = |text| Config::parse("c.toml".as_ref(), &format!("version = 1\n{text}")).unwrap();
         let old = parse("[node]\nname = 'a'\nrack = 'r'\ncompaction_rate = '1M'");
         let new = parse("[node]\nname = 'a'\n[process]\nlog = 'debug'\nbusy_poll = '0us'\n[export]\nread_only = true");

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_of_the_host_moves_and_no_other() {
+    fn address_change_rewrites_only_this_hosts_addresses_in_the_config() {
         let config = |own: &str| {
             let text = format!(
                 "version = 1\n[cluster]\nmeta = ['{own}:7401', '10.0.0.22:7401']\n[node]\nlisten = '{own}:7402'\n\

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nvme_port_is_listed_and_a_later_run_keeps_it() {
+    fn nvme_port_is_listed_and_kept_when_setup_is_rerun() {
         let config = applied("[export]", "10.1.0.4:4420", true).unwrap();
         let listed = Vec::from_iter(ports(&config).iter().map(|it| (it.purpose, it.address.port())));
         assert_eq!(listed, [(Purpose::Nvme, 4420)]);

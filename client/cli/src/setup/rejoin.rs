@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_host_with_the_name_and_a_disk_of_a_stopped_node_takes_its_place() {
+    fn rejoin_requires_the_name_and_a_disk_of_a_stopped_node() {
         let mut former = CredentialUse {
             name: "host3-node".into(),
             in_use: false,

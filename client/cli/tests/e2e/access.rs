@@ -36,7 +36,7 @@ fn ask(dir: &Path, line: &str) -> Ran {
 }
 
 #[test]
-fn each_wrong_credential_gets_its_code_and_message() {
+fn each_invalid_credential_fails_with_its_exit_code_and_message() {
     let dev = start(&["demo:64M"]);
     let dir = dev.path();
     for line in [
@@ -134,7 +134,7 @@ fn revoked_host_loses_snapshot_access_and_other_readers_continue() {
 }
 
 #[test]
-fn cluster_is_bootstrapped_once_and_each_service_needs_one_file() {
+fn cluster_bootstraps_only_once_and_services_join_with_one_credential_file() {
     let dir = cluster_dir();
     let dir = dir.path();
     let [first, second] = [(); 2].map(|()| cairn_testkit::addresses::unused());

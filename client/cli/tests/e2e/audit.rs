@@ -6,7 +6,7 @@ use crate::recover::{ask, disk, options, refused};
 use crate::support::start_with;
 
 #[test]
-fn reads_and_backups_are_in_the_audit_log_and_tampering_shows() {
+fn audit_log_records_reads_and_backups_and_verify_detects_tampering() {
     let mut dev = start_with(options(&["--metas", "1"]));
     for line in [
         "snapshot create demo@s",

@@ -124,7 +124,7 @@ fn assert_no_move_has_cost_a_replica(dev: &Dev, killed: &[&str]) {
 }
 
 #[test]
-fn new_nodes_fill_with_few_moves_and_drain_reverses_it() {
+fn new_nodes_fill_with_near_minimal_data_movement_and_drain_moves_replicas_back() {
     let (dev, guest) = grown_cluster();
     wait_balanced(&dev);
     let count = moves(&dev);
@@ -237,7 +237,7 @@ fn balancing_of_compressible_data_converges() {
 }
 
 #[test]
-fn a_writer_that_never_pauses_fills_new_nodes_with_a_thin_volume() {
+fn continuous_writes_to_thin_volume_use_added_nodes_without_enospc() {
     let options = DevOptions::new(cairn()).volumes(&["v:128M"]).device_size("768M");
     let dev = start_with(options.args(&["--metas", "1"]));
     ends(&dev, 0, "volume resize v 1536M");

@@ -62,7 +62,7 @@ fn start_again(dev: Dev, options: &DevOptions) -> Dev {
 }
 
 #[test]
-fn only_a_credential_that_expires_notices_clocks_that_are_ten_years_ahead() {
+fn only_a_credential_with_expiry_is_affected_by_clocks_ten_years_ahead() {
     if !available(&[("faketime", "faketime")]) {
         return;
     }
@@ -106,7 +106,7 @@ fn only_a_credential_that_expires_notices_clocks_that_are_ten_years_ahead() {
 }
 
 #[test]
-fn a_leader_with_a_wrong_clock_is_named_and_nothing_expires() {
+fn leader_clock_skew_is_reported_and_expires_no_snapshot_or_trash_early() {
     if !available(&[("faketime", "faketime")]) {
         return;
     }

@@ -87,7 +87,7 @@ fn assert_replaced(mut dev: Dev, disk: &Path, mut guest: Connection, mut region:
 }
 
 #[test]
-fn a_disk_is_added_to_a_running_node_and_an_unfit_one_changes_nothing() {
+fn device_add_works_on_a_running_node_and_refuses_unsuitable_disks() {
     let (dev, mut guest, mut region) = cluster();
     let first = device_file(&dev, NODE);
     let process = dev.pid(NODE);

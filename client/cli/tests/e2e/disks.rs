@@ -69,7 +69,7 @@ fn collect(dev: &mut Dev, node: &str, report: &str) {
 }
 
 #[test]
-fn warnings_and_wear_are_problems_and_an_old_report_is_unknown() {
+fn warnings_and_wear_from_smart_are_reported_and_stale_data_shows_as_unknown() {
     let mut dev = start("5");
     let disks = cairn_storage_node::smart::disks_behind(&device_file(&dev, "node-1")).unwrap();
     if disks.is_empty() && !tools::skip("needs a file system on a block device") {

@@ -78,7 +78,7 @@ fn volume(dev: &Dev, args: &[&str]) {
 }
 
 #[test]
-fn real_clients_are_served_at_any_size_and_offset() {
+fn real_clients_can_use_unaligned_sizes_and_offsets() {
     let has_libnbd = python_with_libnbd().is_some() || tools::skip("needs the package python3-libnbd");
     if !has_libnbd
         || !tools::available(&[

@@ -16,7 +16,7 @@ fn the_example_writes_a_line_and_reads_it_back() {
 }
 
 #[test]
-fn the_guide_shows_the_example() {
+fn rust_guide_contains_the_current_example_source() {
     let example = include_str!("../../../examples/hello.rs");
     let (_, code) = example.split_once("\n\n").expect("a description comes first");
     assert!(include_str!("../../../guide/use/rust.md").contains(code));

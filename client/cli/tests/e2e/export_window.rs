@@ -9,7 +9,7 @@ use crate::support::start;
 const REQUEST_BYTES: u32 = 4 << 20;
 
 #[test]
-fn heavy_volume_is_throttled_only_beside_light_one_on_another_thread() {
+fn heavy_volume_is_throttled_only_while_a_light_volume_is_active_on_another_thread() {
     let dev = &start(&["loud:8M", "quiet:8M"]);
     let waits = || metric(dev, "export", "cairn_client_window_waits_total");
     let mut loud = Connection::open(&dev.socket(), "loud").unwrap();

@@ -204,7 +204,7 @@ fn a_reverted_disk_does_not_overwrite_the_good_replica() {
 }
 
 #[test]
-fn an_operator_accepts_the_loss_of_a_reverted_disk() {
+fn accepting_data_loss_unblocks_reads_after_a_disk_reverts_to_old_contents() {
     let (old, new) = (content(1, 200), content(2, 200));
     let (mut cluster, read) = with_reverted_disk(&old, &new);
     let seen = Runbook::of(&cluster.dev).sees("writes-missing");
@@ -254,7 +254,7 @@ fn a_flipped_bit_in_the_last_commit_does_not_undo_the_write() {
 }
 
 #[test]
-fn a_write_in_doubt_is_discarded_after_the_timeout_and_saved_when_it_returns() {
+fn in_doubt_write_is_discarded_after_timeout_and_saved_to_a_file_when_its_node_returns() {
     let (old, new) = (content(1, 1), content(2, 1));
     let mut cluster = with_damaged_last_commit(&["--rebuild-after", "20s"], &old, &new);
     cluster.read(BLOCK).expect(&old);
@@ -331,7 +331,7 @@ fn a_damaged_write_that_was_never_acknowledged_does_not_destroy_its_block() {
 }
 
 #[test]
-fn a_read_of_a_damaged_block_waits_while_the_good_copy_reboots() {
+fn read_of_corrupt_block_waits_while_the_node_with_the_good_replica_restarts() {
     let (old, new) = (content(1, 1), content(2, 1));
     let (mut cluster, mut guest) = Cluster::start(&[], &old);
     cluster.eject_behind(&mut guest);

@@ -44,7 +44,7 @@ kernel_complaints | while read -r line; do say "complaint $line"; done
 "#;
 
 #[test]
-fn a_guest_finds_every_file_after_everything_was_killed() {
+fn guest_files_are_intact_after_all_cluster_processes_are_killed() {
     let Some(guest) = Guest::new() else { return };
     let dev = start(&["demo:256M"]);
     let first = guest.run(&dev.uri("demo"), FIRST_BOOT, &[], BOUND).expect_success();

@@ -46,7 +46,7 @@ fn errors(dev: &Dev, volume: &str) -> Vec<Value> {
 }
 
 #[test]
-fn an_error_outlasts_the_leader_and_the_export_until_the_guest_restarts() {
+fn an_error_outlasts_the_leader_failover_and_export_restart_and_clears_on_guest_restart() {
     let mut dev = start("3");
     let mut guest = Connection::open(&dev.socket(), "v:first").unwrap();
     cause_error(&mut guest);
@@ -94,7 +94,7 @@ fn an_error_outlasts_the_leader_and_the_export_until_the_guest_restarts() {
 }
 
 #[test]
-fn an_error_outlasts_a_take_over_until_it_is_acknowledged() {
+fn io_error_report_survives_export_takeover_until_acknowledged() {
     let dev = start("1");
     let directory = dev.path().join("x");
     let export = || Export::start(dev.cairn(&["serve", "export", "--take-over", "--dir"]).arg(&directory));
@@ -127,7 +127,7 @@ fn an_error_outlasts_a_take_over_until_it_is_acknowledged() {
 }
 
 #[test]
-fn an_error_of_a_program_that_exits_at_once_is_reported() {
+fn io_error_is_reported_even_if_the_client_exits_immediately() {
     let dev = start("1");
     let credential = Credential::load(dev.path().join("export.cairn")).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -155,7 +155,7 @@ fn an_error_of_a_program_that_exits_at_once_is_reported() {
 }
 
 #[test]
-fn an_error_at_a_quota_is_only_a_notice_for_the_operator() {
+fn an_error_at_a_quota_limit_alerts_the_tenant_but_leaves_the_cluster_healthy() {
     let dev = tenants::start();
     run_all(
         &dev,

@@ -12,7 +12,7 @@ use crate::support::{cairn, start_with};
 const MIB: usize = 1 << 20;
 
 #[test]
-fn overwritten_blocks_return_to_home_locations_and_survive_kill() {
+fn compaction_moves_overwritten_blocks_and_data_survives_node_kill() {
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:64M"]));
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     let mut rng = Rng::new(1);

@@ -251,7 +251,7 @@ fn assert_unharmed(dev: &Dev) {
 }
 
 #[test]
-fn hostile_holder_can_reach_only_the_volume_head() {
+fn malicious_client_cannot_alter_snapshots_or_access_other_volumes() {
     let dev = start_with_one_group("64M", &["--nodes", "4", "--metas", "1"]);
     for line in [
         "tenant create alpha",
@@ -485,7 +485,7 @@ fn it_has_no_empty_replica_admitted(dev: &Dev, attacker: &mut Attacker) {
 }
 
 #[test]
-fn without_metadata_servers_a_guest_works_through_the_restart_of_a_node() {
+fn guest_io_survives_node_restart_while_all_metadata_servers_are_down() {
     let mut dev = start(&["demo:64M"]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 8192]);

@@ -34,7 +34,7 @@ fn start() -> Dev {
 }
 
 #[test]
-fn replacements_keep_the_identity_and_copies_get_a_new_one() {
+fn volume_keeps_serial_and_uuid_when_replaced_and_copies_get_a_new_serial() {
     let dev = &start();
     let identity = |name: &str| {
         (

@@ -231,12 +231,12 @@ fn interrupt_while_a_node_is_down(recover_args: &str) {
 }
 
 #[test]
-fn copies_and_changes_leave_intact_volumes_after_recovery_from_devices() {
+fn interrupted_copies_and_changes_leave_volumes_intact_after_recovery_from_devices() {
     interrupt_while_a_node_is_down("");
 }
 
 #[test]
-fn copies_and_changes_leave_intact_volumes_after_recovery_from_older_backup() {
+fn interrupted_copies_and_changes_leave_volumes_intact_after_recovery_from_older_backup() {
     interrupt_while_a_node_is_down("--backup before");
 }
 

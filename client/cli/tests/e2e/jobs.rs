@@ -52,7 +52,7 @@ fn packs(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
+fn tenants_access_only_their_own_backups_even_from_a_new_cluster() {
     let old = start();
     for (volume, byte) in [("alpha/db", 1), ("alpha/log", 2), ("beta/db", 3)] {
         ends(&old, 0, &format!("volume create {volume} 2M"));
@@ -129,7 +129,7 @@ fn tenants_reach_only_their_own_series_also_in_a_new_cluster() {
 }
 
 #[test]
-fn each_problem_of_backups_ends_by_its_runbook() {
+fn runbook_resolves_damaged_failing_and_late_backups_and_missing_mover() {
     if !available(&[("faketime", "faketime")]) {
         return;
     }

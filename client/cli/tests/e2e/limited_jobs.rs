@@ -48,7 +48,7 @@ fn expect_all_written(guest: &mut Connection) {
 }
 
 #[test]
-fn takeover_completes_and_limit_applies_again() {
+fn takeover_completes_and_rate_limit_applies_in_the_new_export() {
     let (mut dev, mut guest) = with_queue();
     let old = dev.pid("export");
     let mut line = cairn_testkit::process::CommandLine::of(old).unwrap();
@@ -82,7 +82,7 @@ fn a_new_connection_does_not_wait_behind_the_queue_of_a_closed_one() {
 }
 
 #[test]
-fn an_import_ignores_the_limit() {
+fn import_is_not_throttled_by_the_volume_iops_limit() {
     let dev = cluster();
     let image = dev.path().join("image.raw");
     std::fs::write(&image, vec![7; (WRITES * MIB) as usize]).unwrap();
@@ -97,7 +97,7 @@ fn an_import_ignores_the_limit() {
 }
 
 #[test]
-fn a_vm_can_be_paused() {
+fn vm_can_be_paused_while_its_requests_are_throttled() {
     let Some(guest) = Guest::new() else { return };
     let dev = cluster();
     let drive = format!("{VHOST_USER}{}", dev.vhost_socket("v").display());

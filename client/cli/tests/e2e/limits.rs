@@ -8,7 +8,7 @@ use crate::support::cluster::{WHOLE_BOUND, ends, json, metric, says};
 use crate::support::{cairn, start_with};
 
 #[test]
-fn limits_reach_a_running_guest_and_floors_are_admitted_by_the_device() {
+fn iops_limit_applies_to_running_guest_and_reservation_must_fit_device_capacity() {
     let options = DevOptions::new(cairn()).volumes(&["v:64M"]);
     let dev = &start_with(options.args(&["--metas", "1", "--nodes", "1"]));
     let throttled = || metric(dev, "export", "cairn_client_throttled_operations_total");

@@ -91,7 +91,7 @@ fn second_guest_is_refused_permanently_and_eviction_hands_disk_over() {
 }
 
 #[test]
-fn a_guest_lives_through_restarts_of_its_export_and_the_leader_until_its_process_ends() {
+fn guest_keeps_exclusive_access_across_export_and_leader_restarts_until_it_exits() {
     let Some(mut hosts) = Hosts::start() else { return };
     let mut first = Io::local(&hosts.dev, "v");
     first.does("write", 1);
@@ -111,7 +111,7 @@ fn a_guest_lives_through_restarts_of_its_export_and_the_leader_until_its_process
 }
 
 #[test]
-fn a_frozen_export_loses_the_disk_after_twenty_seconds() {
+fn frozen_export_loses_its_volume_to_another_guest_after_twenty_seconds() {
     let Some(hosts) = Hosts::start() else { return };
     let mut first = Io::local(&hosts.dev, "v");
     let before_grant = Instant::now();
@@ -126,7 +126,7 @@ fn a_frozen_export_loses_the_disk_after_twenty_seconds() {
 }
 
 #[test]
-fn a_vm_that_is_started_twice_fails_to_start() {
+fn second_vm_on_the_same_volume_fails_to_start() {
     let Some(hosts) = Hosts::start() else { return };
     let mut first = Io::local(&hosts.dev, "v");
     first.does("write", 1);
@@ -161,7 +161,7 @@ fn a_vm_that_is_started_twice_fails_to_start() {
 }
 
 #[test]
-fn the_target_of_a_migration_reads_its_efi_disk_while_the_source_keeps_it() {
+fn the_target_vm_of_a_migration_reads_efi_disk_while_source_stays_attached() {
     let Some(hosts) = Hosts::start() else { return };
     let mut source = Io::local(&hosts.dev, "v");
     source.does("write", 1);
@@ -190,7 +190,7 @@ fn the_target_of_a_migration_reads_its_efi_disk_while_the_source_keeps_it() {
 }
 
 #[test]
-fn over_tcp_a_second_guest_is_refused_when_it_connects_unless_the_volume_allows_it() {
+fn second_tcp_guest_is_refused_at_connect_unless_tcp_takeover_is_set() {
     let Some(hosts) = Hosts::start() else { return };
     let dev = &hosts.dev;
     let mut first = Io::remote(dev, "v:first");
@@ -218,7 +218,7 @@ fn over_tcp_a_second_guest_is_refused_when_it_connects_unless_the_volume_allows_
 }
 
 #[test]
-fn a_shared_volume_stays_on_one_export_and_a_stale_write_never_lands() {
+fn a_shared_volume_is_served_by_one_export_at_a_time_and_stale_writes_fail() {
     let Some(hosts) = Hosts::start() else { return };
     let dev = &hosts.dev;
     json(dev, &["volume", "set", "v", "--shared"]);

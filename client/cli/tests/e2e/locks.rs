@@ -63,7 +63,7 @@ fn read(dev: &Dev, disk: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_key_of_an_origin_is_locked_too_and_a_wrong_rekey_is_undone() {
+fn snapshot_lock_blocks_rekey_of_clone_parent_and_bad_rekey_can_be_undone() {
     let dev = start("provisioner");
     ends(&dev, 0, "volume create image 2M --encrypt");
     Connection::open(&dev.socket(), "image").unwrap().write(0, &DATA);
@@ -120,7 +120,7 @@ async fn lock_all_places(meta: &MetaClient) -> Result<(), ClientError> {
 }
 
 #[test]
-fn role_backup_blocks_no_volume_with_locks() {
+fn snapshot_locks_by_backup_role_are_limited_and_operator_can_remove_them() {
     let dev = start("backup");
     let user = |code, line: &str, text: &str| says(&dev, code, &by(&dev, "user", line), text);
     ends(&dev, 0, "snapshot create demo@foreign");
@@ -157,7 +157,7 @@ fn role_backup_blocks_no_volume_with_locks() {
 }
 
 #[test]
-fn an_operator_moves_no_locked_snapshot_to_a_node_that_is_not_admitted() {
+fn operator_cannot_move_locked_snapshot_to_an_unapproved_node() {
     let mut dev = start("operator");
     Connection::open(&dev.socket(), "demo").unwrap().write(0, &DATA);
     run_all(

@@ -106,17 +106,17 @@ fn survives(damage: impl FnOnce(&Path, &Path)) {
 }
 
 #[test]
-fn a_server_with_a_shortened_log_waits_for_the_others_and_heals() {
+fn server_with_truncated_log_helps_elect_no_stale_leader_and_catches_up() {
     survives(|dir, old| revert(&dir.join("log"), &old.join("log")));
 }
 
 #[test]
-fn a_server_with_a_reverted_directory_waits_for_the_others_and_heals() {
+fn server_with_rolled_back_directory_helps_elect_no_stale_leader_and_catches_up() {
     survives(revert);
 }
 
 #[test]
-fn a_server_with_a_corrupt_snapshot_waits_for_the_others_and_heals() {
+fn server_with_corrupt_snapshot_helps_elect_no_stale_leader_and_catches_up() {
     survives(|dir, _| {
         let mut bytes = fs::read(dir.join("snapshot")).unwrap();
         let middle = bytes.len() / 2;
@@ -126,7 +126,7 @@ fn a_server_with_a_corrupt_snapshot_waits_for_the_others_and_heals() {
 }
 
 #[test]
-fn the_only_server_refuses_a_shortened_log_and_can_be_recovered_from_it() {
+fn single_server_refuses_to_start_with_truncated_log_and_is_recoverable_from_its_directory() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = start(root.path(), 1);
     let (dir, old) = (cluster.meta_dir(1), root.path().join("old"));

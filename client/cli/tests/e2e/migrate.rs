@@ -74,7 +74,7 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
 }
 
 #[test]
-fn the_source_of_a_migration_does_not_get_the_disk_back() {
+fn source_vm_resumed_after_migration_gets_io_errors() {
     let Some(guest) = Guest::new() else { return };
     let mut dev = start(&["demo:64M"]);
     let socket = dev.path().join("there.sock");
@@ -110,7 +110,7 @@ fn the_source_of_a_migration_does_not_get_the_disk_back() {
 }
 
 #[test]
-fn a_volume_is_copied_from_a_read_only_export_while_its_holder_keeps_it() {
+fn a_volume_is_copied_through_read_only_export_without_detaching_its_writer() {
     if !tools::available(&[("nbdcopy", "libnbd-bin")]) {
         return;
     }

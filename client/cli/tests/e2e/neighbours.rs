@@ -26,7 +26,7 @@ fn import_until_staged(dev: &Dev, image: &str) -> Option<String> {
 }
 
 #[test]
-fn large_writes_are_sliced_beside_light_guest_and_survive_crash() {
+fn large_writes_are_split_while_a_light_guest_is_active_and_survive_crash() {
     let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1", "--nodes", "1"]));
     let image = dev.path().join("image.raw");
     let content = Vec::from_iter((0..2u32 << 20).flat_map(|number| (number + 1).to_le_bytes()));

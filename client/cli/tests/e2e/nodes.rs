@@ -45,7 +45,7 @@ fn cluster(nodes: &str) -> (Dev, Connection, [String; 3]) {
 }
 
 #[test]
-fn a_stopped_node_is_a_problem_at_once_unless_it_is_in_maintenance() {
+fn stopped_node_is_reported_immediately_unless_in_maintenance() {
     let (mut dev, mut guest, [a, b, _]) = cluster("4");
     let more = json(&dev, &["explain", "stop", &a, "--more"]);
     assert_eq!(more["more"].as_array().unwrap().len(), 1, "only the empty node: {more}");
@@ -130,7 +130,7 @@ fn device_is_found_drained_and_removed_and_removed_node_raises_no_alert() {
 }
 
 #[test]
-fn new_leader_reports_no_dead_device_alive_and_keeps_waiting_for_it() {
+fn new_leader_keeps_dead_device_down_and_continues_its_rebuild_timer() {
     let mut dev = start(&["demo:64M"]);
     ends(&dev, 0, "setting set rebuild-after 1000s");
     let waited_ms = |status: &Value| Some(1_000_000 - status["unhealthy"][0]["repairs"][0]["remaining_ms"].as_u64()?);
@@ -206,7 +206,7 @@ fn follow_hint(dev: &Dev, begin: &str) {
 }
 
 #[test]
-fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_one_work() {
+fn swapped_in_blank_disk_is_detected_and_status_hints_remove_the_old_device() {
     let (mut dev, mut guest, [a, b, _]) = cluster("4");
     let uuid = |dev: &Dev, node: &str| {
         let devices = json(dev, &["node", "show", node])["devices"].clone();

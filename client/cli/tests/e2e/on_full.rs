@@ -27,7 +27,7 @@ fn fill(guest: &mut Connection) -> u64 {
 }
 
 #[test]
-fn a_device_refuses_new_data_at_95_percent_of_what_it_reports() {
+fn device_refuses_new_data_at_95_percent_of_reported_capacity() {
     for mib in [512, 2048] {
         let options = DevOptions::new(cairn())
             .volumes(&["v:2G"])
@@ -146,7 +146,7 @@ fn take_over(dev: &mut Dev) {
 }
 
 #[test]
-fn a_vhost_user_guest_waits_by_default_while_another_volume_has_filled_the_cluster() {
+fn vhost_user_write_waits_for_space_by_default_when_cluster_is_full() {
     let dev = small_cluster("64M");
     let mut guest = vhost::Client::connect(&dev.vhost_socket("v"), 1, 2, MIB as usize).unwrap();
     let mut filler = fill_cluster(&dev);
@@ -163,7 +163,7 @@ fn a_vhost_user_guest_waits_by_default_while_another_volume_has_filled_the_clust
 }
 
 #[test]
-fn a_profile_sets_what_its_volumes_do_on_full_devices() {
+fn volume_inherits_on_full_policy_from_its_profile() {
     let dev = small_cluster("64M");
     let set = |what| assert_eq!(json(&dev, &["profile", "set", "p", "--on-full", what])["on_full"], what);
     ends(&dev, 0, "profile create p --replicas 1 --on-full wait");
@@ -190,7 +190,7 @@ fn a_profile_sets_what_its_volumes_do_on_full_devices() {
 }
 
 #[test]
-fn waiting_writes_move_with_their_connection_to_next_export() {
+fn writes_waiting_for_space_survive_export_takeover() {
     let mut dev = small_cluster("64M");
     ends(&dev, 0, "volume set v --on-full wait");
     let mut filler = fill_cluster(&dev);
@@ -216,7 +216,7 @@ fn waiting_writes_move_with_their_connection_to_next_export() {
 }
 
 #[test]
-fn waiting_writes_leave_the_memory_of_their_thread_to_other_volumes() {
+fn writes_waiting_for_space_do_not_starve_other_volumes_of_memory() {
     let options = DevOptions::new(cairn())
         .volumes(&["v:64M", "filler:1G"])
         .device_size("64M");
@@ -251,12 +251,12 @@ fn waiting_writes_leave_the_memory_of_their_thread_to_other_volumes() {
 }
 
 #[test]
-fn a_vm_whose_writes_wait_is_paused_taken_over_and_migrated_without_an_error() {
+fn vm_with_writes_waiting_for_space_survives_pause_export_takeover_and_migration() {
     take_over_and_migrate_with_waiting_writes(1);
 }
 
 #[test]
-fn a_migration_completes_before_the_source_has_reconnected_after_a_take_over() {
+fn vm_with_blocked_writes_migrates_without_reconnecting_after_export_takeover() {
     take_over_and_migrate_with_waiting_writes(3600);
 }
 

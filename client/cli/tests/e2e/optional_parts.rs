@@ -65,7 +65,7 @@ fn each_service_runs_without_its_metrics_address() {
 }
 
 #[test]
-fn files_and_ports_are_retried_until_they_work() {
+fn services_start_without_optional_files_and_ports_and_retry_opening_them() {
     let mut dev = cluster();
     let late = dev.path().join("late");
     let squatter = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -122,7 +122,7 @@ fn files_and_ports_are_retried_until_they_work() {
 }
 
 #[test]
-fn an_export_serves_the_other_users_if_one_is_unknown() {
+fn unknown_user_in_export_config_is_reported_and_does_not_stop_serving() {
     let mut dev = cluster();
     edit(&dev, "export", |config| {
         config.export.as_mut().unwrap().users = Some([("xyzzy".to_string(), vec!["*".to_string()])].into());

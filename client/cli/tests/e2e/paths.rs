@@ -134,7 +134,7 @@ impl Network {
 }
 
 #[test]
-fn a_replica_that_its_export_cannot_reach_is_reported_and_moves() {
+fn replica_unreachable_from_its_export_is_reported_and_relocated() {
     let Some(mut network) = Network::start(1, 3, 10) else {
         return;
     };
@@ -216,7 +216,7 @@ fn a_drain_to_a_node_that_cannot_reach_the_others_is_reported_and_resumes() {
 }
 
 #[test]
-fn paths_that_carry_nothing_yet_are_reported() {
+fn broken_network_paths_are_reported_even_when_idle() {
     let Some(mut network) = Network::start(3, 3, 600) else {
         return;
     };

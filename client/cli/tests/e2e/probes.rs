@@ -80,7 +80,7 @@ fn a_node_is_ready_only_when_its_replicas_have_caught_up() {
 }
 
 #[test]
-fn the_csi_plugin_counts_its_calls() {
+fn csi_plugin_exports_call_counts_as_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let export = dir.path().display().to_string();
     let plugin = Plugin::start(

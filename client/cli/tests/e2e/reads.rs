@@ -27,7 +27,7 @@ fn blocks_read(dev: &Dev) -> [usize; 3] {
 }
 
 #[test]
-fn small_reads_keep_reaching_every_replica() {
+fn small_reads_are_spread_over_all_replicas() {
     let (dev, mut guest) = start();
     let is_measured = busy_wait_until(ANSWER_BOUND, || {
         (0..100).for_each(|_| assert_eq!(guest.read(BLOCK as u64, BLOCK as u32), [1; BLOCK]));
@@ -37,7 +37,7 @@ fn small_reads_keep_reaching_every_replica() {
 }
 
 #[test]
-fn sectors_that_are_written_in_order_do_not_each_read_their_block() {
+fn sequential_sector_writes_do_not_reread_the_block_for_each_sector() {
     let (dev, mut guest) = start();
     let data: Vec<u8> = (0..BLOCKS * BLOCK).map(|at| (at / 512 % 251) as u8).collect();
     for (sector, index) in data.chunks(512).zip(0..) {
@@ -50,7 +50,7 @@ fn sectors_that_are_written_in_order_do_not_each_read_their_block() {
 }
 
 #[test]
-fn queued_writes_that_share_blocks_all_arrive() {
+fn concurrent_unaligned_writes_to_shared_blocks_are_all_applied() {
     const LENGTH: usize = 3 * BLOCK;
     let (_dev, mut guest) = start();
     let mut expected = vec![1; BLOCKS * BLOCK];

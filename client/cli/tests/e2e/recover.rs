@@ -209,7 +209,7 @@ fn a_grown_volume_uses_all_devices_and_is_recovered_with_its_snapshots_and_its_c
 }
 
 #[test]
-fn stale_metadata_gives_no_new_volume_the_data_of_another() {
+fn stale_metadata_blocks_volume_creation_so_no_volume_exposes_anothers_data() {
     let mut dev = start_with(options(&["--metas", "1"]));
     let live = dev.path().join("meta-1");
     let yesterday = dev.path().join("yesterday");
@@ -253,7 +253,7 @@ fn stale_metadata_gives_no_new_volume_the_data_of_another() {
 }
 
 #[test]
-fn stale_metadata_never_regrants_a_generation() {
+fn stale_metadata_is_refused_at_start_and_writes_after_recovery_are_kept() {
     let dir = start_with(options(&["--metas", "1"])).kill_all();
     let live = dir.path().join("meta-1");
     let old = dir.path().join("old");
@@ -275,7 +275,7 @@ fn stale_metadata_never_regrants_a_generation() {
 }
 
 #[test]
-fn volumes_on_lost_devices_wait_for_the_operator() {
+fn volumes_with_lost_devices_are_not_served_until_the_operator_decides() {
     let mut dev = start_with(options(&["--metas", "1"]));
     for volume in ["other", "gone"] {
         ask(&dev, &format!("volume create {volume} 8M"));
@@ -379,7 +379,7 @@ fn cluster_name_is_recovered_from_the_backup_or_else_from_the_credential() {
 }
 
 #[test]
-fn the_volumes_outlive_the_cluster_key() {
+fn volumes_are_recoverable_after_loss_of_the_cluster_key() {
     let mut dev = start_with(options(&["--metas", "1"]));
     disk(&dev, "demo").write(0, &[4; 4096]);
     let cluster = ask(&dev, "status")["cluster_id"].as_str().unwrap().to_string();

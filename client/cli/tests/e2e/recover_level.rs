@@ -35,7 +35,7 @@ fn upgraded() -> Dev {
 }
 
 #[test]
-fn recovery_without_a_backup_ends_at_the_level_of_the_devices() {
+fn recovery_without_backup_restores_the_feature_level_of_the_devices() {
     let mut dev = upgraded();
     recover(&mut dev, "");
     wait_heard(&dev, 3);
@@ -52,7 +52,7 @@ fn recovery_without_a_backup_ends_at_the_level_of_the_devices() {
 }
 
 #[test]
-fn recovery_from_an_older_backup_reports_its_level_until_the_last_process_returns() {
+fn recovery_from_older_backup_reports_lower_feature_level_until_all_processes_return() {
     let is_reported = |status: &serde_json::Value| status.to_string().contains("can't return to it: export/");
     let mut dev = upgraded();
     // The backup has the export at the old level.

@@ -353,7 +353,7 @@ pub(crate) fn greet(
 }
 
 #[test]
-fn a_seal_without_a_valid_capability_fences_nobody() {
+fn a_seal_without_a_valid_capability_is_refused_and_does_not_fence_the_writer() {
     let dev = start(&["demo:64M"]);
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[8; 4096]);

@@ -94,7 +94,7 @@ fn replica_count_changes_under_checked_writes_while_nodes_and_leaders_are_killed
 }
 
 #[test]
-fn an_unused_volume_with_few_replicas_is_a_notice_and_follows_its_profile() {
+fn detached_volume_with_too_few_replicas_is_reported_and_adopts_profile_replica_count() {
     let dev = start(&["demo:8M"]);
     ends(&dev, 0, "volume create vm 8MiB --replicas 1");
     let mut region = Stamped::new(0, BLOCKS, 2);
@@ -146,7 +146,7 @@ fn infeasible_or_locked_replica_change_is_refused() {
 }
 
 #[test]
-fn fewer_replicas_lose_no_block_that_was_corrupt_on_one_of_them() {
+fn fewer_replicas_lose_no_data_when_each_replica_has_a_different_corrupt_block() {
     const BLOCK: usize = 4096;
     const BYTES: usize = 64 * BLOCK;
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:8M"]).args(&["--metas", "3"]));
@@ -188,7 +188,7 @@ fn fewer_replicas_lose_no_block_that_was_corrupt_on_one_of_them() {
 }
 
 #[test]
-fn a_lock_cancels_a_pending_lowering() {
+fn a_lock_cancels_a_pending_replica_count_reduction() {
     let dev = start(&["kept:8M"]);
     let mut nbd = Connection::open(&dev.socket(), "kept").unwrap();
     let mut region = Stamped::new(0, BLOCKS, 3);

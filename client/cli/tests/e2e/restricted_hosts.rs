@@ -210,7 +210,7 @@ fn cluster_serves_from_long_path_with_spaces_and_hints_can_be_pasted() {
 }
 
 #[test]
-fn read_only_home_matters_only_if_it_would_hold_the_cluster() {
+fn read_only_home_fails_start_only_if_the_cluster_directory_is_inside_it() {
     let home = tempfile::tempdir().unwrap();
     fs::set_permissions(&home, fs::Permissions::from_mode(0o500)).unwrap();
     let launcher = unprivileged();

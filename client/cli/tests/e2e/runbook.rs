@@ -190,7 +190,7 @@ fn runbook_resolves_node_outages() {
 }
 
 #[test]
-fn a_mute_outlives_its_leader_and_ends_when_the_problem_gets_worse() {
+fn muted_problem_stays_muted_across_leader_restart_until_it_gets_worse() {
     let (mut dev, runbook) = start("1", "3");
     says(
         &dev,

@@ -63,7 +63,7 @@ fn count_until(socket: &Path, is_over: &AtomicBool) {
 }
 
 #[test]
-fn two_counters_differ_by_at_most_one_in_each_restored_set() {
+fn backup_sets_are_crash_consistent_across_two_volumes() {
     let dev = &start(&["a:1M", "b:1M"]);
     for volume in ["a", "b"] {
         ends(dev, 0, &format!("volume set {volume} --label vm=web"));

@@ -154,7 +154,7 @@ impl Host {
 }
 
 #[test]
-fn store_add_gives_a_metadata_host_a_mover_with_its_store() {
+fn store_add_on_metadata_host_configures_a_working_backup_mover() {
     let network = Loopback::lease();
     let mut host = Host::new(&network, 1);
     host.setup("new --role meta").expect_success();
@@ -441,7 +441,7 @@ fn three_hosts_are_set_up_and_only_one_may_shut_down_while_a_guest_runs() {
 }
 
 #[test]
-fn the_doctor_tests_the_paths_to_all_servers() {
+fn doctor_detects_blocked_ports_and_loss_of_large_packets() {
     if !crate::paths::can_filter() {
         return;
     }

@@ -76,7 +76,7 @@ fn handshakes(dev: &Dev) -> f64 {
 }
 
 #[test]
-fn four_devices_share_one_connection_which_outlasts_the_removal_of_three() {
+fn four_devices_share_one_connection_that_survives_removal_of_three() {
     let dev = start("auto");
     set_devices(&dev, &["b", "c", "d"].map(|name| dev.path().join("node-1").join(name)));
     let before = handshakes(&dev);
@@ -89,12 +89,12 @@ fn four_devices_share_one_connection_which_outlasts_the_removal_of_three() {
 }
 
 #[test]
-fn a_device_serves_while_its_neighbour_on_the_connection_hangs() {
+fn with_io_uring_hung_device_does_not_block_another_on_the_same_connection() {
     serve_beside_a_hanging_disk("io_uring");
 }
 
 #[test]
-fn with_threads_a_device_serves_while_its_neighbour_hangs() {
+fn with_threads_hung_device_does_not_block_another_on_the_same_connection() {
     serve_beside_a_hanging_disk("threads");
 }
 

@@ -363,7 +363,7 @@ fn starve(pid: i32) -> Repeated {
 }
 
 #[test]
-fn writes_that_take_far_longer_than_usual_are_a_problem() {
+fn write_latency_far_above_baseline_is_reported_as_slow_volume() {
     let mut rig = Rig::new(1);
     let part = Part::Node(1);
     let [before, own] = [rig.cluster.address_before(part), rig.cluster.address(part)].map(|it| it.parse().unwrap());

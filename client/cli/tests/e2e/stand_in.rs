@@ -53,7 +53,7 @@ fn our_nbd_client_agrees_with_another_server() {
 }
 
 #[test]
-fn a_guest_finds_its_files_and_notices_a_missing_and_a_changed_one() {
+fn guest_file_check_passes_on_qemu_nbd_and_detects_missing_or_changed_files() {
     let Some(guest) = Guest::new() else { return };
     if !tools::available(&[("qemu-nbd", "qemu-utils")]) {
         return;

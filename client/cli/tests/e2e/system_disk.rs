@@ -132,7 +132,7 @@ fn restart_metas(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_filling_disk_is_reported_and_the_servers_work_on_their_reserve() {
+fn full_metadata_disk_is_reported_and_servers_continue_on_reserved_space() {
     let dir = tempfile::tempdir().unwrap();
     let Some((mut cluster, disks)) = on_small_disks(dir.path()) else {
         return;

@@ -215,7 +215,7 @@ impl Impostor {
 }
 
 #[test]
-fn failed_takeover_does_not_affect_guests_of_other_process() {
+fn failed_export_takeover_does_not_affect_guests() {
     let dev = start(&["a:8M", "b:8M"]);
     let export = Export::start(&mut command(&dev));
     let mut guest = open(&dev, "a:guest");

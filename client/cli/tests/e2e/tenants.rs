@@ -58,7 +58,7 @@ fn data(byte: u8) -> Vec<u8> {
 }
 
 #[test]
-fn each_tenant_has_its_own_names_and_lists_and_sees_only_public_snapshots_of_others() {
+fn tenants_have_separate_namespaces_and_see_only_public_snapshots_of_others() {
     let dev = start();
     let beta = |code, line: &str, words: &str| says(&dev, code, &by(&dev, "beta", line), words);
     says(
@@ -256,7 +256,7 @@ fn a_tenant_gets_no_more_than_its_quotas() {
 }
 
 #[test]
-fn a_locked_snapshot_survives_an_operator_full_devices_a_recovery_and_a_wrong_clock() {
+fn locked_snapshot_survives_operator_deletion_full_devices_recovery_and_clock_jump() {
     if !available(&[("faketime", "faketime")]) {
         return;
     }

@@ -17,7 +17,7 @@ fn sent_by_helpers(dev: &Dev) -> usize {
 }
 
 #[test]
-fn helpers_send_long_writes_and_no_short_ones() {
+fn tls_helper_threads_send_only_large_writes() {
     let options = DevOptions::new(cairn()).volumes(&["demo:64M"]).local_tls(true);
     let options = options.args(&["--metas", "1", "--nodes", "1", "--export-threads", "1"]);
     let dev = Dev::start(options, cluster_dir()).unwrap_or_else(|error| panic!("{error}"));

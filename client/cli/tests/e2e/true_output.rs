@@ -28,7 +28,7 @@ fn wait_for_output(dev: &Dev, line: &str, text: &str) -> String {
 }
 
 #[test]
-fn status_promises_no_rebuild_with_three_hosts() {
+fn status_reports_no_spare_device_for_rebuild_when_one_of_three_nodes_is_down() {
     let mut dev = cluster("1", "3");
     dev.kill("node-3");
     let status = wait_for_output(&dev, "status", "node-3  down");
@@ -42,7 +42,7 @@ fn status_promises_no_rebuild_with_three_hosts() {
 }
 
 #[test]
-fn a_cut_off_host_reports_that_its_guest_is_blocked() {
+fn a_cut_off_metadata_server_still_reports_blocked_guest_io() {
     let mut dev = cluster("3", "1");
     let mut guest = Connection::open(&dev.socket(), "v").unwrap();
     guest.write(0, b"data");
@@ -91,7 +91,7 @@ fn top_does_not_show_a_frozen_export_as_idle() {
 }
 
 #[test]
-fn a_support_bundle_without_a_requested_log_is_a_failure() {
+fn support_bundle_fails_if_a_requested_log_is_missing() {
     let mut dev = cluster("1", "1");
     let dir = dev.path().display().to_string();
     let line = format!("support-bundle {dir}/denied --credential {dir}/export.cairn");

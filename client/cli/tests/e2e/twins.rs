@@ -97,7 +97,7 @@ fn wait_reported(dev: &Dev, parts: &[&str], others: &[&str]) {
 }
 
 #[test]
-fn the_twin_of_a_device_is_rejected_also_while_the_original_and_the_leader_restart() {
+fn the_twin_of_a_device_with_duplicate_id_is_rejected_even_while_original_and_leader_restart() {
     let mut dev = start("1");
     let original = address_of(&dev, "node-1");
     let data = clone_data(&dev, "node-1", &device_file(&dev, "node-1"));
@@ -147,7 +147,7 @@ fn a_moved_disk_is_admitted_and_an_outdated_copy_is_not() {
 }
 
 #[test]
-fn twins_of_the_leader_and_of_a_follower_are_rejected() {
+fn cloned_leader_and_follower_are_rejected_as_duplicates() {
     let dev = start("3");
     let addresses = |dev: &Dev| {
         let members = json(dev, &["meta", "list"])["members"]
@@ -174,7 +174,7 @@ fn twins_of_the_leader_and_of_a_follower_are_rejected() {
 
 /// All processes of this machine have one boot id, so the test sends the reports of the cloned host itself.
 #[test]
-fn twins_of_an_export_and_of_a_mover_are_rejected() {
+fn cloned_export_and_mover_are_rejected_as_duplicates() {
     let dev = start("1");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();

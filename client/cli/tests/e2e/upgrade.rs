@@ -14,7 +14,7 @@ use crate::support::runbook::Runbook;
 use crate::support::start;
 
 #[test]
-fn hosts_restart_in_turn_and_mixed_versions_are_a_problem() {
+fn rolling_upgrade_restarts_one_host_at_a_time_and_reports_mixed_versions() {
     let mut dev = start(&["vm1:16M"]);
     let mut guest = Connection::open(&dev.socket(), "vm1").unwrap();
     guest.write(0, &[1; 4096]);

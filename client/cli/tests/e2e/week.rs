@@ -12,7 +12,7 @@ use crate::support::{cairn, cluster_dir};
 const WEEK_BOUND: Duration = Duration::from_secs(400);
 
 #[test]
-fn an_operator_creates_grows_repairs_renumbers_and_recovers_a_cluster() {
+fn operator_walkthrough_script_from_the_guide_succeeds() {
     if !tools::available(&[("qemu-io", "qemu-utils")]) {
         return;
     }

@@ -29,7 +29,7 @@ fn found_another(cluster: &mut Cluster) {
 }
 
 #[test]
-fn nodes_and_guests_survive_wrong_cluster_and_devices_keep_their_records() {
+fn nodes_and_guests_keep_working_when_metadata_server_belongs_to_another_cluster() {
     let dir = cluster_dir();
     let mut cluster = Cluster::new(ClusterOptions {
         program: cairn().into(),

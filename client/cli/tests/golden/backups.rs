@@ -75,7 +75,7 @@ fn format_of(objects: &mut Samples) -> &mut u8 {
 }
 
 #[test]
-fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
+fn backup_store_of_each_feature_level_is_restorable_and_keeps_its_format_on_write() {
     let series = volume(1).request(1).series;
     for (level, kept) in golden().exact("backups", &written()) {
         let (memory, store) = open(kept);
@@ -92,7 +92,7 @@ fn the_store_of_each_level_is_restored_and_continued_in_its_own_format() {
 }
 
 #[test]
-fn a_new_store_has_a_check_value_and_a_spare_key() {
+fn new_store_matches_golden_files_and_opens_with_either_key_copy_missing() {
     let (memory, _) = new_store(SeededHost::new(1));
     for (_, kept) in golden().exact("backup-keys", &objects(&memory)) {
         for lost in ["keys/", "spare-keys/"] {
@@ -105,7 +105,7 @@ fn a_new_store_has_a_check_value_and_a_spare_key() {
 }
 
 #[test]
-fn no_job_touches_a_series_of_a_later_format() {
+fn operations_refuse_a_backup_series_in_a_newer_format_and_leave_it_unchanged() {
     let mut later = written();
     let request = volume(1).request(1);
     *format_of(&mut later) += 1;

@@ -328,7 +328,7 @@ fn the_device_of_each_level_is_read() {
 }
 
 #[test]
-fn one_superblock_of_a_later_level_keeps_the_store_from_writing() {
+fn store_refuses_device_if_any_superblock_copy_has_a_newer_feature_level() {
     for copy in Superblock::copies(GEOMETRY.blocks) {
         let mut device = story(1).0.device;
         set_level(&mut device, copy, FEATURE_LEVEL.next());
@@ -343,7 +343,7 @@ fn one_superblock_of_a_later_level_keeps_the_store_from_writing() {
 }
 
 #[test]
-fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
+fn power_cut_during_upgrade_never_leaves_new_format_record_with_old_superblock() {
     let levels = |device: &MemoryDevice| {
         Superblock::copies(GEOMETRY.blocks).map(|copy| Superblock::decode(device.peek(copy)).unwrap().level())
     };
@@ -385,7 +385,7 @@ fn no_power_cut_leaves_a_new_record_under_an_old_superblock() {
 }
 
 #[test]
-fn the_level_rises_only_once_a_superblock_can_be_written() {
+fn feature_level_is_raised_only_after_a_superblock_write_succeeds() {
     let mut rig = open_as(Level::TEST_ONLY, formatted(GEOMETRY));
     for (bad_below, level) in [(GEOMETRY.blocks, FEATURE_LEVEL), (2, Level::TEST_ONLY)] {
         rig.store.raise_level(rig.now, Level::TEST_ONLY);
@@ -398,7 +398,7 @@ fn the_level_rises_only_once_a_superblock_can_be_written() {
 }
 
 #[test]
-fn store_does_not_rise_above_the_level_of_its_program() {
+fn store_feature_level_never_exceeds_what_the_binary_supports() {
     let mut rig = open(formatted(GEOMETRY));
     let before = rig.store.level();
     rig.store.raise_level(rig.now, Level::TEST_ONLY);

@@ -77,7 +77,7 @@ fn backup_store_is_refused_and_unchanged() {
 }
 
 #[test]
-fn dev_names_the_directory_to_delete() {
+fn dev_refuses_data_of_earlier_build_and_suggests_deleting_the_directory() {
     for line in ["dev --dir DIR/dev", "dev --dir DIR/dev --recover"] {
         let text = assert_refused(line);
         assert!(text.contains("`rm -r DIR/dev`"), "{text}");

@@ -6,7 +6,7 @@ use cairn_ops::FailureKind;
 use crate::golden;
 
 #[test]
-fn the_api_keeps_its_calls_fields_and_values() {
+fn api_calls_fields_and_enum_values_stay_backward_compatible() {
     let pool = cairn_api::descriptors();
     let mut lines = Vec::new();
     for message in pool.all_messages() {

@@ -21,7 +21,7 @@ fn golden() -> Golden {
 }
 
 #[test]
-fn a_format_grows_only_with_a_new_level_and_never_changes() {
+fn golden_check_rejects_changed_samples_and_allows_new_ones_only_at_a_new_level() {
     let dir = tempfile::tempdir().unwrap();
     let complaint = |level, samples: &[(&str, u8)]| {
         let golden = Golden {

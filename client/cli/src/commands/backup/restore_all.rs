@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disks_of_a_vm_come_from_its_last_complete_set() {
+    fn vm_disks_are_restored_from_the_last_complete_backup_set() {
         let member = |volume_id, volume, taken_unix_ms: u64| StoredBackup {
             set: Some("vm".into()),
             consistency_group_id: Some(taken_unix_ms.to_string()),
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn each_missing_name_gets_the_newest_backup_of_one_cluster() {
+    fn plan_restores_each_missing_volume_from_newest_backup_of_one_cluster() {
         let mut backups = vec![
             backup("new", 1, "renamed", 20),
             backup("new", 2, "deleted", 21),

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn format_destroys_only_the_named_contents() {
+    fn format_of_non_blank_device_requires_the_matching_wipe_option() {
         let wipe = format!("--wipe {UUID}");
         let no_terminal = |_: &str| None;
         let allowed =
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn format_prompts_for_name_on_terminal() {
+    fn format_prompt_requires_typing_the_device_uuid_or_path() {
         let reply = |reply: &'static str| move |_: &str| Some(reply.to_string());
         let typed = format!("{UUID}\n");
         assert!(check_consent(&args(""), &device(), |id| id.to_string(), |_: &str| Some(typed.clone())).is_ok());

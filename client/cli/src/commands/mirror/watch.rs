@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_waits_out_outage_but_fails_on_missing_key() {
+    fn watch_tolerates_brief_peer_outage_but_fails_at_once_on_missing_key() {
         let mut cut = failed_with(Code::PeerUnreachable);
         assert_eq!(verdict(&cut, Goal::NewPoint, Duration::ZERO), Ok(false));
         assert_eq!(
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_ticket_fails_the_switchover_even_if_its_reason_is_lost() {
+    fn watch_fails_once_switchover_is_no_longer_requested_even_without_a_recorded_error() {
         let mut mirror = failed_with(Code::PeerUnreachable);
         assert_eq!(
             verdict(&mirror, Goal::Primary, Duration::ZERO),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promotion_does_not_count_as_a_complete_round() {
+    fn waiting_for_a_sync_fails_if_the_mirror_was_promoted_to_primary() {
         let mut mirror = Mirror::default();
         mirror.set_role(MirrorRole::Primary);
         assert_eq!(

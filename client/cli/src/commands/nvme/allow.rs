@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_change_of_access_gets_a_warning() {
+    fn allowing_a_host_again_warns_only_if_its_secret_or_addresses_change() {
         let former = &text::tests::target().hosts[0];
         let same = AllowHostRequest {
             secret: Some(String::new()),

@@ -24,7 +24,7 @@ mod tests {
     use crate::args::Cli;
 
     #[test]
-    fn a_host_is_named_and_identified_in_exactly_one_way() {
+    fn allow_and_deny_reject_missing_or_conflicting_host_and_secret_options() {
         for (line, is_valid) in [
             ("allow v --host nqn.a --secret-out f", true),
             (

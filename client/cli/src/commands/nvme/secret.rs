@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_command_gets_the_same_secret_and_never_removes_it() {
+    fn existing_secret_file_is_reused_and_not_discarded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         let first = SecretFile::read_or_create(&path).unwrap().secret;
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn another_file_is_neither_replaced_nor_quoted() {
+    fn invalid_secret_file_is_not_overwritten_or_quoted_in_the_error() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "my password").unwrap();
         let message = SecretFile::read_or_create(file.path()).unwrap_err().to_string();

@@ -215,7 +215,7 @@ mod tests {
     use super::{RecoveredState, Report, admin};
 
     #[test]
-    fn status_does_not_advise_discarding_a_volume_that_awaits_its_level() {
+    fn status_advises_upgrade_not_discard_for_volume_awaiting_a_feature_level() {
         let volume = admin::RecoveredVolume {
             state: RecoveredState::AwaitsLevel.into(),
             ..Default::default()

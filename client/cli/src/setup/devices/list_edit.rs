@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_of_tables_is_rewritten() {
+    fn adding_a_device_works_when_the_list_is_a_toml_array_of_tables() {
         let path = Path::new("c");
         let text = "version = 1\n[[node.devices]]\npath = '/a'\nwrite_cache = 'none'\n";
         let edited = apply(path, text, &add("/b")).unwrap();

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_names_the_old_device_also_when_the_new_disk_has_taken_it() {
+    fn path_resolves_to_the_old_device_even_if_its_replacement_has_the_same_path() {
         let mut known = [
             device("a1", "/dev/x", State::Removed),
             device("a2", "/dev/x", State::Down),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_stays_while_a_device_in_use_has_its_path() {
+    fn config_entry_of_removed_device_is_kept_while_another_device_uses_its_path() {
         let old = device("a", "/dev/x", State::Removed);
         let unreported = Device {
             path: None,

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_gets_the_default_port() {
+    fn peer_address_without_port_gets_the_default_port() {
         for (given, expected) in [
             ("b.example", "b.example:7405"),
             ("b.example:443", "b.example:443"),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_peer_stays_within_the_directory() {
+    fn peer_name_rejects_path_traversal() {
         assert!(peer_name("site-b").is_ok());
         for wrong in ["", "../mover", "a/b", ".b"] {
             assert!(peer_name(wrong).is_err(), "{wrong}");

@@ -44,7 +44,7 @@ fn truncated_file_imports_completely_or_creates_no_volume() {
 }
 
 #[test]
-fn file_checks_and_image_exports_match_their_description() {
+fn import_and_export_handle_busy_files_format_detection_and_backing_chains() {
     share_a_cluster(&[
         files_in_use_are_refused,
         loop_devices_in_use_are_refused,
@@ -56,7 +56,7 @@ fn file_checks_and_image_exports_match_their_description() {
 }
 
 #[test]
-fn killed_command_is_all_or_nothing_and_blocks_no_other() {
+fn killed_import_export_or_copy_is_atomic_and_blocks_no_later_command() {
     share_a_cluster(&[
         imports_are_killed,
         increments_are_killed,

@@ -94,7 +94,7 @@ impl Drop for Tidy<'_> {
 }
 
 #[tokio::test]
-async fn program_gets_one_device_per_request_and_learns_if_it_has_data() {
+async fn program_gets_one_device_for_repeated_attach_and_a_flag_whether_it_has_data() {
     let is_root = rustix::process::geteuid().is_root() || tools::skip("needs root");
     if !is_root || !tools::available(&[("nbdfuse", "libnbd-bin"), ("losetup", "mount")]) {
         return;

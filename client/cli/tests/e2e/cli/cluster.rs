@@ -148,7 +148,7 @@ fn read_pid(path: &Path) -> Option<u32> {
 }
 
 #[test]
-fn volume_lifecycle_from_create_to_delete() {
+fn volume_can_be_created_listed_resized_and_deleted() {
     let cluster = Cluster::start();
     assert!(cluster.succeeds(&["volume", "list"]).contains("no volumes"));
     let text = cluster.fails(&["volume", "create", "demo", "1GiB"], 6);

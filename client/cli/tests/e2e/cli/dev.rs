@@ -115,7 +115,7 @@ fn a_directory_that_can_not_be_used_is_refused_with_message() {
 }
 
 #[test]
-fn directory_in_use_is_refused_and_names_its_user() {
+fn locked_directory_is_refused_with_pid_of_lock_holder() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("dev.lock"), "4711\n").unwrap();
     let lock = fs::File::open(dir.path().join("dev.lock")).unwrap();
@@ -145,7 +145,7 @@ fn options_cannot_shrink_existing_cluster() {
 }
 
 #[test]
-fn a_node_that_can_not_start_ends_the_first_start_with_its_reason() {
+fn first_start_aborts_and_shows_the_log_of_a_node_that_fails_to_start() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("node-1")).unwrap();
     let device = dir.path().join("node-1").join("device-1");
@@ -165,7 +165,7 @@ fn a_node_that_can_not_start_ends_the_first_start_with_its_reason() {
 }
 
 #[test]
-fn volumes_that_exist_are_ready_while_there_is_no_room_for_a_new_one() {
+fn existing_volumes_become_ready_even_if_a_new_volume_cannot_be_placed() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--metas", "1", "--device-size", "1G"];
     let mut cluster = start(
@@ -212,7 +212,7 @@ fn a_signal_during_the_start_stops_every_process() {
 }
 
 #[test]
-fn a_killed_cairn_dev_takes_its_processes_with_it() {
+fn killing_cairn_dev_terminates_its_child_processes() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = start(dir.path(), &["--metas", "1", "--nodes", "1", "--device-size", "1G"]);
     wait_until("a running node", || dir.path().join("run/node-1.pid").exists());
@@ -222,7 +222,7 @@ fn a_killed_cairn_dev_takes_its_processes_with_it() {
 }
 
 #[test]
-fn a_cluster_gets_more_nodes_while_it_runs_and_at_a_start() {
+fn a_cluster_gets_more_nodes_both_while_running_and_on_restart() {
     let dir = tempfile::tempdir().unwrap();
     let stop = |cluster: Guarded| {
         cluster.signal(Signal::INT);

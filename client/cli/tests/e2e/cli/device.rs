@@ -258,7 +258,7 @@ fn non_device_is_reported_with_exit_code_3() {
 }
 
 #[test]
-fn non_empty_device_is_formatted_only_when_named() {
+fn formatting_non_empty_device_requires_its_uuid_or_path_as_confirmation() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("device");
     let path = path.to_str().unwrap();

@@ -33,7 +33,7 @@ pub(crate) fn set_rate(dev: &Dev, rate: &str) {
 }
 
 #[test]
-fn a_compaction_halves_the_stored_bytes_and_leaves_the_used_bytes() {
+fn a_compaction_halves_stored_bytes_without_changing_used_bytes() {
     let dev = &start("1", "3", "64M");
     assert_eq!(number(dev, "volume compact demo", "/stored_bytes"), 0);
     let data = half(1, 8);
@@ -88,7 +88,7 @@ fn new_replica_is_compressed_unless_volume_opts_out() {
 }
 
 #[test]
-fn a_compaction_outlasts_its_leader_and_needs_all_replicas() {
+fn compaction_survives_leader_failover_and_is_refused_with_a_replica_down() {
     let mut dev = start("3", "3", "64M");
     let mut guest = disk(&dev, "demo");
     guest.write(0, &half(1, 8));
@@ -108,7 +108,7 @@ fn a_compaction_outlasts_its_leader_and_needs_all_replicas() {
 }
 
 #[test]
-fn the_setting_is_inherited_restored_and_recovered() {
+fn compression_setting_is_inherited_and_survives_restore_and_metadata_recovery() {
     let mut dev = start("1", "1", "64M");
     disk(&dev, "demo").write(0, &[1; 4096]);
     std::fs::write(dev.path().join("image"), [1; 4096]).unwrap();
@@ -203,7 +203,7 @@ async fn report_lag(meta: MetaClient, lag_ms: Arc<AtomicU64>) {
 }
 
 #[test]
-fn a_device_that_lags_is_reported() {
+fn device_with_compression_backlog_is_reported() {
     let dev = &start("1", "1", "64M");
     ask(dev, "access create slow --role node --out slow.cairn");
     let meta = MetaClient::of(&Credential::load(dev.path().join("slow.cairn")).unwrap());

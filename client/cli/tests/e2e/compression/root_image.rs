@@ -26,7 +26,7 @@ print(sum(len(compress(block)) for block in iter(lambda: image.read(4096), b'') 
 ";
 
 #[test]
-fn a_system_disk_takes_half_the_space_and_stays_the_same() {
+fn compaction_roughly_halves_an_os_image_without_changing_its_contents() {
     let Some(guest) = Guest::new() else { return };
     let Ok(image) = std::env::var("CAIRN_ROOT_IMAGE") else {
         cairn_testkit::tools::skip("needs CAIRN_ROOT_IMAGE, an image from .ci/make-root-image");

@@ -15,7 +15,7 @@ use crate::support::start;
 const HOUR_MS: u32 = 3_600_000;
 
 #[test]
-fn the_charts_of_a_week_survive_the_death_of_the_leader() {
+fn week_long_chart_history_survives_leader_failover() {
     if !set_up() {
         return;
     }

@@ -182,7 +182,7 @@ fn two_users_have_own_roles_and_names_in_audit_log() {
 }
 
 #[test]
-fn a_session_ends_with_its_password_its_key_and_its_console() {
+fn session_ends_on_password_change_key_rotation_or_console_revocation() {
     if !set_up() {
         return;
     }
@@ -282,7 +282,7 @@ fn wrong_passwords_are_throttled_and_logged_without_lockout() {
 }
 
 #[test]
-fn root_rotation_waits_for_neither_console_nor_its_users() {
+fn root_key_rotation_is_not_blocked_by_the_console_or_its_sessions() {
     if !set_up() {
         return;
     }
@@ -327,7 +327,7 @@ fn serve_attack(listener: &TcpListener, stop: &AtomicBool) {
 }
 
 #[test]
-fn a_service_worker_that_is_planted_between_two_runs_gets_no_request() {
+fn malicious_service_worker_on_the_same_port_cannot_intercept_a_restarted_console() {
     if !set_up() {
         return;
     }

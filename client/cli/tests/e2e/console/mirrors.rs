@@ -50,7 +50,7 @@ fn first_byte(dev: &Dev, volume: &str) -> u8 {
 }
 
 #[test]
-fn an_operator_mirrors_a_volume_fails_over_and_returns() {
+fn operator_creates_a_mirror_fails_over_and_fails_back() {
     if !set_up() {
         return;
     }

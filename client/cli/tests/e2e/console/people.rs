@@ -14,7 +14,7 @@ use crate::support::cluster::{ends, is_held, json, says};
 use crate::support::{cairn, start_with};
 
 #[test]
-fn an_operator_manages_tenants_and_settings_and_a_tenant_only_its_snapshots() {
+fn operator_manages_tenants_and_settings_while_tenant_manages_only_its_snapshots() {
     if !set_up() {
         return;
     }

@@ -15,7 +15,7 @@ use crate::support::start;
 const ALL_WELL: &str = "All volumes are healthy. The cluster can tolerate the failure of one host.";
 
 #[test]
-fn an_operator_works_and_follows_faults_in_a_browser() {
+fn console_manages_volumes_and_shows_node_and_metadata_outages_in_a_browser() {
     if !set_up() {
         return;
     }

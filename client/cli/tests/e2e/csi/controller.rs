@@ -74,7 +74,7 @@ fn snapshots_and_clones_outlive_their_volume() {
 }
 
 #[test]
-fn blocked_call_reports_cause_and_dead_guest_blocks_no_deletion() {
+fn blocked_call_reports_its_cause_and_volume_of_dead_guest_can_be_deleted() {
     let mut dev = small_cluster();
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
     let mut hasty = Client::connect(&csi.dir.join("csi.sock"));
@@ -99,7 +99,7 @@ fn blocked_call_reports_cause_and_dead_guest_blocks_no_deletion() {
 }
 
 #[test]
-fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
+fn storage_class_parameters_apply_and_quotas_and_snapshot_locks_are_enforced() {
     let dev = small_cluster();
     ends(&dev, 0, "tenant create alpha --provisioned 12M");
     ends(&dev, 0, "profile create gold --replicas 2 --iops 500");
@@ -151,7 +151,7 @@ fn a_class_sets_profile_tenant_and_key_and_quotas_and_locks_hold() {
 }
 
 #[test]
-fn ids_outlive_the_metadata_and_nothing_counts_as_deleted_during_its_recovery() {
+fn ids_stay_valid_after_metadata_recovery_and_deletes_are_unavailable_during_it() {
     let mut dev = small_cluster();
     let csi = Plugin::start(
         dev.path(),
@@ -196,7 +196,7 @@ fn at_once<R: Rpc>(requests: impl Iterator<Item = R>, csi: &Client) -> Vec<R::Re
 }
 
 #[test]
-fn the_controller_follows_a_root_rotation() {
+fn controller_keeps_working_after_root_key_rotation() {
     let dev = small_cluster();
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
     csi.made(&create("before"));

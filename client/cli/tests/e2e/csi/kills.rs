@@ -68,7 +68,7 @@ impl Victim {
 }
 
 #[test]
-fn the_controller_is_killed_within_each_call_and_the_repeated_call_leaves_nothing_behind() {
+fn calls_retried_after_controller_kill_leak_no_volume_or_snapshot() {
     let dev = small_cluster();
     let fuse = Fuse::default();
     let file = dev.path().join("observer");

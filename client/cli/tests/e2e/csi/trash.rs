@@ -19,7 +19,7 @@ fn names_in_trash(dev: &Dev) -> Vec<String> {
 }
 
 #[test]
-fn deleted_claims_give_way_to_new_ones_within_a_quota() {
+fn deleted_claims_are_purged_from_trash_to_free_quota_for_new_ones() {
     let dev = small_cluster();
     ends(&dev, 0, "tenant create alpha --provisioned 16M");
     let csi = Plugin::controller(&dev, "csi", &["--tenant", "alpha"], &[]);
@@ -43,7 +43,7 @@ fn deleted_claims_give_way_to_new_ones_within_a_quota() {
 
 /// The purge of the first clone removes the hidden snapshot that the second would have shared.
 #[test]
-fn deleted_clones_give_way_within_quotas_of_volumes_and_snapshots() {
+fn deleted_clones_are_purged_to_free_volume_and_snapshot_quota() {
     let dev = small_cluster();
     ends(&dev, 0, "tenant create alpha --volumes 2 --snapshots 1");
     let csi = Plugin::controller(&dev, "csi", &["--tenant", "alpha"], &[]);
@@ -56,7 +56,7 @@ fn deleted_clones_give_way_within_quotas_of_volumes_and_snapshots() {
 }
 
 #[test]
-fn deleted_claims_give_way_within_the_overcommit_limit() {
+fn deleted_claims_are_purged_to_stay_within_the_overcommit_limit() {
     let dev = small_cluster();
     ends(&dev, 0, "setting set on-overcommit refuse");
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
@@ -100,7 +100,7 @@ fn scheduled_snapshot_evicts_deleted_clone() {
 }
 
 #[test]
-fn a_full_tenant_loses_its_deleted_claims_if_purge_when_full_is_enabled() {
+fn deleted_claims_of_tenant_over_quota_are_purged_if_purge_when_full_is_on() {
     let dev = small_cluster();
     ends(&dev, 0, "tenant create alpha --used 2M");
     let csi = Plugin::controller(&dev, "csi", &["--tenant", "alpha"], &[]);

@@ -83,7 +83,7 @@ fn interrupted_copy_resumes_unless_written_to_since() {
 
 /// An export releases the volume when the connection breaks, and says goodbye only when the process has ended.
 #[test]
-fn a_copy_waits_for_the_end_of_a_guest_whose_connection_has_broken() {
+fn copy_waits_for_exit_of_a_guest_that_disconnected_uncleanly() {
     let Some(python) = python_with_libnbd() else {
         tools::skip("needs the package python3-libnbd");
         return;

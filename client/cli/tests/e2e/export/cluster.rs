@@ -163,7 +163,7 @@ async fn run(program: &str, args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn written_data_is_readable_by_next_holder_and_without_meta() {
+async fn data_is_readable_by_the_next_client_and_io_continues_without_metadata_server() {
     let mut cluster = Cluster::start().await;
     let client = Client::start(&cluster.credential, "the first").await.unwrap();
     let volume = client.open("demo").await.unwrap();

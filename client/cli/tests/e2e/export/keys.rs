@@ -157,7 +157,7 @@ impl Guest {
 }
 
 #[test]
-fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
+fn a_guest_survives_key_rotation_and_tampered_traffic_but_fails_once_its_host_is_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = Runtime::new().unwrap();
     let operator = runtime.block_on(Operator::start(dir.path()));

@@ -134,7 +134,7 @@ async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exports_follow_meta_and_open_ones_survive_its_outage() {
+async fn export_sees_volume_resize_and_open_volume_survives_metadata_outage() {
     let mut meta = Meta::start().await;
     let server = meta.export().await;
     let socket = meta.socket();
@@ -176,7 +176,7 @@ async fn exports_follow_meta_and_open_ones_survive_its_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_operation_takes_the_attachment_from_an_evicted_guest() {
+async fn first_io_attaches_the_volume_also_after_previous_guest_was_evicted() {
     let meta = Meta::start().await;
     let client = Client::start(&meta.credential, "the first").await.unwrap();
     let volume = client.open("demo").await.unwrap();

@@ -137,7 +137,7 @@ fn doubt(dev: &Dev) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn only_a_signature_proves_stale_metadata_and_suspicion_stops_no_backup() {
+async fn unsigned_claim_by_node_cannot_prove_metadata_stale_or_stop_metadata_backups() {
     let mut dev = start_with_one_group("64M", &["--metas", "1"]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
@@ -172,7 +172,7 @@ async fn only_a_signature_proves_stale_metadata_and_suspicion_stops_no_backup() 
 }
 
 #[test]
-fn a_signed_table_shows_that_the_metadata_is_old() {
+fn rolled_back_metadata_is_detected_from_signed_snapshot_table() {
     let mut dev = start_with_one_group("64M", &["--metas", "1"]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);

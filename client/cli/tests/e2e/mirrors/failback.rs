@@ -31,7 +31,7 @@ fn differing_bytes(one: &Model, other: &Model) -> usize {
 
 /// MR1, MR10
 #[test]
-fn demote_keeps_the_losers_state_and_transfers_only_the_changes_of_both_sides() {
+fn demote_after_split_brain_snapshots_diverged_data_and_transfers_only_changed_blocks() {
     let (a, b, link) = sites(1);
     let mut losers = ["db", "log"].map(|name| filled(&a, name, 8 * MIB));
     start_mirror(&a, &b, "db log");
@@ -87,7 +87,7 @@ fn demote_keeps_the_losers_state_and_transfers_only_the_changes_of_both_sides() 
 
 /// MR5, MR6
 #[test]
-fn a_mover_that_sleeps_through_a_promotion_changes_nothing() {
+fn mover_frozen_during_forced_promotion_does_not_overwrite_the_new_primary() {
     let (a, b, link) = sites(1);
     let mut disks = ["db", "log"].map(|name| filled(&a, name, MIB));
     start_mirror(&a, &b, "db log");

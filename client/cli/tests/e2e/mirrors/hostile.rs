@@ -109,7 +109,7 @@ fn operations(mirror: &PeerMirror) -> [Operation; 5] {
 }
 
 #[test]
-fn a_peer_reaches_only_its_own_mirrors_and_cannot_remove_the_last_point() {
+fn malicious_peer_accesses_only_its_own_mirrors_and_cannot_destroy_last_recovery_point() {
     let (mut a, b, _link) = sites(1);
     let mut db = filled(&a, "db", MIB);
     start_mirror(&a, &b, "db");

@@ -145,7 +145,7 @@ fn mirror_members_can_be_added_and_removed_and_deletions_do_not_propagate() {
 }
 
 #[test]
-fn an_encrypted_volume_has_another_key_tenant_and_name_at_the_follower() {
+fn encrypted_volume_is_mirrored_under_a_different_key_tenant_and_name() {
     let (a, b, _link) = sites(1);
     ask(&a, "volume create db 4M --encrypt");
     let mut db = Model::new(&a.socket(), "db", 4 * MIB);

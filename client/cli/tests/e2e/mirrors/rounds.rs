@@ -37,7 +37,7 @@ fn rounds_follow_the_interval_and_their_failure_is_reported() {
 }
 
 #[test]
-fn points_leave_no_events_and_no_old_snapshots() {
+fn sync_rounds_log_no_events_and_delete_old_snapshots() {
     let (a, b, _link) = sites(1);
     let mut db = filled(&a, "db", MIB);
     ask(&a, "volume create idle 1M");
@@ -59,7 +59,7 @@ fn points_leave_no_events_and_no_old_snapshots() {
 
 /// MR2
 #[test]
-fn an_interrupted_round_resumes_with_the_same_point() {
+fn interrupted_sync_round_resumes_from_the_same_recovery_point() {
     let (a, b, link) = sites(1);
     let mut db = filled(&a, "db", 48 * MIB);
     let point = db.clone();

@@ -119,7 +119,7 @@ fn an_interrupted_switchover_is_withdrawn_or_completes() {
 }
 
 #[test]
-fn a_follower_that_lacks_a_name_or_a_key_refuses_before_the_primary_hands_over() {
+fn switchover_is_refused_up_front_if_follower_has_name_conflict_or_missing_key() {
     let (a, mut b, _link) = sites(1);
     let mut db = filled(&a, "db", MIB);
     ask(&a, "mirror create shop db --peer b --every 1d");

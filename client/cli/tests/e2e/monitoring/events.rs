@@ -8,7 +8,7 @@ use crate::support::cluster::{WHOLE_BOUND, ends, is_held, json, says};
 use crate::support::{cairn, start_with};
 
 #[test]
-fn a_problem_is_an_event_that_routine_attachments_do_not_bury() {
+fn event_list_hides_routine_attachments_and_filters_problems_by_severity() {
     let options = DevOptions::new(cairn()).volumes(&["demo:8M"]).device_size("64M");
     let mut dev = start_with(options.args(&["--metas", "1"]));
     for _ in 0..3 {

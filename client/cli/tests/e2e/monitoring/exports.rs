@@ -27,7 +27,7 @@ fn wait_state(dev: &Dev, index: usize, state: &str) -> String {
 }
 
 #[test]
-fn an_export_that_is_down_under_a_guest_is_a_problem_until_it_returns_or_the_guest_moves_or_it_is_removed() {
+fn down_export_with_guest_is_reported_until_restart_guest_move_or_removal() {
     let mut dev = start(&["vm1:16M"]);
     let name = wait_state(&dev, 0, "up");
     each_process_has_its_version(&dev);

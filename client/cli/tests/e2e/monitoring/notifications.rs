@@ -105,7 +105,7 @@ fn receiver(dev: &Dev, name: &str) -> Value {
 }
 
 #[test]
-fn each_receiver_gets_the_start_and_the_end_of_a_problem_across_a_change_of_leader() {
+fn each_receiver_gets_problem_start_and_end_once_across_leader_failover() {
     let Some((mut dev, servers)) = start("3") else { return };
     for arguments in [
         "a-hang --webhook http://$HOST:8080/hang/$SECRET",
@@ -160,7 +160,7 @@ fn each_receiver_gets_the_start_and_the_end_of_a_problem_across_a_change_of_lead
 }
 
 #[test]
-fn last_server_sends_no_leader_alert_and_stops_heartbeats() {
+fn surviving_server_alerts_on_quorum_loss_and_stops_heartbeats() {
     let Some((mut dev, servers)) = start("3") else { return };
     servers.add(&dev, 0, "hook --webhook http://$HOST:8080/hook --severity critical");
     servers.add(&dev, 0, "pulse --heartbeat http://$HOST:8080/pulse --every 1s");
@@ -187,7 +187,7 @@ fn last_server_sends_no_leader_alert_and_stops_heartbeats() {
 }
 
 #[test]
-fn a_failing_receiver_is_a_problem_and_its_secret_appears_nowhere() {
+fn a_failing_receiver_is_reported_without_leaking_its_secret() {
     let Some((dev, servers)) = start("1") else { return };
     let mut shown = failed_tests(&dev, &servers);
     let broken = servers.dir.join("broken.pulse");

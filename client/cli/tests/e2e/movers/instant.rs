@@ -97,7 +97,7 @@ fn instant_restore_volume_is_usable_while_it_is_filled() {
 }
 
 #[test]
-fn a_storage_node_fills_an_unused_volume_that_has_taken_the_series_over() {
+fn instant_restore_with_takeover_backs_up_incrementally_and_fills_without_a_guest() {
     let (mut dev, model) = backed_up("");
     ends(
         &dev,
@@ -115,7 +115,7 @@ fn a_storage_node_fills_an_unused_volume_that_has_taken_the_series_over() {
 }
 
 #[test]
-fn damage_is_an_error_until_the_user_accepts_zeroes() {
+fn damaged_backup_block_returns_eio_until_user_accepts_zeroes() {
     let (mut dev, mut model) = backed_up("");
     let dev = &mut dev;
     let pack = &objects(dev, "0.pack")[0];
@@ -145,7 +145,7 @@ fn damage_is_an_error_until_the_user_accepts_zeroes() {
 }
 
 #[test]
-fn a_volume_outlasts_the_deletion_of_its_backup_and_the_loss_of_the_metadata() {
+fn instant_restore_resumes_after_backup_deletion_and_metadata_loss() {
     let (dev, mut model) = backed_up(" --encrypt");
     ends(&dev, 0, RESTORE);
     let first = json(&dev, &["volume", "show", "copy"])["origin"]["backup"].clone();
@@ -175,7 +175,7 @@ fn a_volume_outlasts_the_deletion_of_its_backup_and_the_loss_of_the_metadata() {
 }
 
 #[test]
-fn reads_continue_at_another_mover_and_wait_while_there_is_none() {
+fn reads_fail_over_to_another_mover_and_block_while_none_is_running() {
     let (mut dev, model) = backed_up("");
     let dev = &mut dev;
     let config = fs::read_to_string(dev.path().join("conf/mover.toml")).unwrap();

@@ -131,7 +131,7 @@ fn start_jobs(cluster: &mut Cluster, rate: &str) {
 }
 
 #[test]
-fn jobs_outlive_movers_leaders_and_nodes() {
+fn backup_and_restore_jobs_survive_mover_leader_and_node_failures() {
     let dir = cluster_dir();
     let options = ClusterOptions {
         program: cairn().into(),

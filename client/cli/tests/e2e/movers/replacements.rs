@@ -82,7 +82,7 @@ fn await_backups(dev: &Dev, store: &str, volume: &str, count: usize) {
 }
 
 #[test]
-fn a_replacement_has_the_settings_of_the_original() {
+fn copy_or_restore_that_replaces_a_volume_keeps_its_settings() {
     let dev = &start();
     let model = create(dev, "v");
     ends(dev, 0, "backup create v");
@@ -125,7 +125,7 @@ fn a_replacement_has_the_settings_of_the_original() {
 }
 
 #[test]
-fn a_volume_whose_scheduled_backups_have_stopped_is_a_problem() {
+fn volume_that_lost_its_backup_schedule_is_reported() {
     let dev = &start();
     let runbook = Runbook::of(dev);
     let has_problem = || ends(dev, 0, "status").contains("backup-unscheduled");
@@ -150,7 +150,7 @@ fn a_volume_whose_scheduled_backups_have_stopped_is_a_problem() {
 }
 
 #[test]
-fn a_take_over_in_a_drill_needs_confirmation_and_can_be_undone() {
+fn backup_series_takeover_by_another_cluster_needs_confirmation_and_can_be_undone() {
     let production = &start();
     let mut model = create(production, "v");
     ends(

@@ -84,7 +84,7 @@ fn fetched_bytes(dev: &Dev) -> usize {
 }
 
 #[test]
-fn a_restore_whose_mover_is_killed_three_times_fetches_little_twice() {
+fn restore_resumes_after_three_mover_kills_with_bounded_refetching() {
     const SIZE: usize = 1024 * MIB;
     let dev = &mut start_with_slow_store("4G", "64MiB");
     let model = backed_up(dev, "vm", SIZE);
@@ -137,7 +137,7 @@ pub(super) fn interrupt(dev: &mut Dev, job: u64) {
 }
 
 #[test]
-fn a_restore_outlasts_a_restart_an_outage_and_the_deletion_of_its_backup() {
+fn restore_survives_restart_outage_and_deletion_of_its_backup() {
     let dev = &mut start_with_slow_store("1G", "2MiB");
     let model = backed_up(dev, "vm", 80 * MIB);
     let job = queue(dev, "backup restore vm@latest copy --store slow");
@@ -150,7 +150,7 @@ fn a_restore_outlasts_a_restart_an_outage_and_the_deletion_of_its_backup() {
 }
 
 #[test]
-fn a_verification_outlasts_a_restart_and_an_outage_with_its_findings() {
+fn verification_resumes_after_restart_and_outage_and_keeps_its_findings() {
     let dev = &mut start_with_slow_store("1G", "2MiB");
     backed_up(dev, "first", MIB);
     let packs = run(std::process::Command::new("find")

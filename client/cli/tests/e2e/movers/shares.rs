@@ -41,7 +41,7 @@ fn await_jobs(dev: &Dev, count: usize, is_counted: impl Fn(&Value) -> bool) {
 }
 
 #[test]
-fn a_hanging_mount_stops_no_job_of_another_store() {
+fn hung_store_mount_does_not_block_jobs_on_other_stores() {
     let Some(disk) = FullDisk::mount() else { return };
     let dev = &start_with_store(disk.path());
     let models = ["a", "b", "c", "d"].map(|name| create(dev, name));
@@ -58,7 +58,7 @@ fn a_hanging_mount_stops_no_job_of_another_store() {
 }
 
 #[test]
-fn the_verifications_of_one_tenant_stop_no_schedule_of_another() {
+fn verify_jobs_of_one_tenant_do_not_starve_scheduled_backups_of_another() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = start_with_store(dir.path());
     ends(&dev, 0, "tenant create busy");
@@ -88,7 +88,7 @@ fn the_verifications_of_one_tenant_stop_no_schedule_of_another() {
 }
 
 #[test]
-fn a_quota_bounds_what_a_tenant_keeps_in_a_store() {
+fn tenant_backup_quota_is_enforced_per_store() {
     let dir = tempfile::tempdir().unwrap();
     let dev = &start_with_store(dir.path());
     ends(dev, 0, "tenant create shop --backups 1536KiB");

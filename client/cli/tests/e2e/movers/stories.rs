@@ -15,7 +15,7 @@ use crate::support::cluster::{WHOLE_BOUND, device_file, ends, json, metric, says
 use crate::support::{cairn, start_with};
 
 #[test]
-fn restores_equal_their_snapshots() {
+fn restored_volumes_match_their_source_snapshots() {
     let dev = &start_with(DevOptions::new(cairn()).volumes(&["demo:8M"]).args(&["--metas", "1"]));
     a_backup_gives_way_to_guests_and_makes_few_requests(dev);
     let side_by_side = |cases: &[fn(&Dev)]| {

@@ -21,12 +21,12 @@ const COUNTER_AT: u64 = AT + 3 * SECTOR_BYTES as u64;
 const BACKOFF_MAX: Duration = Duration::from_micros(200);
 
 #[test]
-fn short_counter_run_has_one_winner_per_value() {
+fn short_counter_run_with_compare_and_write_loses_no_increment() {
     count(1, 2, 100);
 }
 
 #[test]
-fn counter_run_to_40000_has_one_winner_per_value() {
+fn compare_and_write_loses_none_of_40000_increments_across_export_failures() {
     count(3, 10, 1000);
 }
 

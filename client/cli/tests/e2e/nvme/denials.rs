@@ -45,7 +45,7 @@ pub(super) fn a_running_export_fences_one_host_and_serves_the_other(rig: &Rig) {
 }
 
 #[test]
-fn a_denial_outlasts_writes_that_wait_in_an_export() {
+fn denying_a_host_completes_only_after_its_in_flight_writes_end_or_are_fenced() {
     let rig = &Rig::start(3);
     a_frozen_export_is_fenced_and_the_other_host_goes_on(rig);
     a_denial_is_pending_while_a_write_waits_for_the_nodes(rig);

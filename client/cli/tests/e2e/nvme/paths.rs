@@ -14,7 +14,7 @@ const PATH_ERROR: Result<Response, Error> = Err(Error::Failed(Status::ANA_TRANSI
 
 /// Fails with the planted bug `path-unchallenged`.
 #[test]
-fn a_stale_write_in_a_frozen_export_never_lands() {
+fn a_stale_write_from_a_frozen_export_is_never_applied() {
     let rig = Rig::start(1);
     let options = rig.create_for_host("v", "");
     let mut abandoned = rig.connect(&options, 1).unwrap();
@@ -69,7 +69,7 @@ fn a_volume_moves_only_to_an_export_that_all_its_hosts_reach() {
 }
 
 #[test]
-fn a_host_writes_on_while_exports_restart_and_are_taken_over() {
+fn host_writes_continue_during_export_restart_and_takeover() {
     let mut rig = Rig::start(1);
     let mut host = rig.host(&rig.create_for_host("v", ""), &[1, 2]);
     for is_take_over in [false, false, true, true] {

@@ -71,7 +71,7 @@ fn another_vm_starts_and_writes(dev: &Dev) {
 }
 
 #[test]
-fn unbacked_guest_memory_closes_only_its_connection() {
+fn guest_memory_without_backing_pages_closes_only_that_connection() {
     let dev = start();
     let mut guest = Connection::open(&dev.socket(), "good").unwrap();
     let mut attack = |file: &OwnedFd, spoil: &dyn Fn()| {
@@ -110,7 +110,7 @@ fn full_eventfd_blocks_no_other_client() {
 }
 
 #[test]
-fn sparse_memory_takes_no_address_space_from_others() {
+fn client_mapping_over_8_tib_of_sparse_memory_is_dropped_without_affecting_others() {
     let dev = start();
     let file = memory(1 << 40, MemfdFlags::empty()).unwrap();
     let hypervisor = Hypervisor::sharing(&dev, &file, 1 << 40);

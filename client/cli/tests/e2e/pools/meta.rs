@@ -19,7 +19,7 @@ use crate::attacks::flood;
 use crate::support::cluster::says;
 
 #[test]
-fn concurrent_calls_per_key_have_limit_and_deadline() {
+fn concurrent_requests_per_credential_are_limited_and_time_out() {
     let dev = start();
     let runtime = runtime();
     let credential = mallory(&dev, "observer");
@@ -70,7 +70,7 @@ async fn make_events(client: &MetaClient, count: usize) {
 }
 
 #[test]
-fn event_flood_evicts_no_foreign_event_and_no_deletion_event() {
+fn event_flood_does_not_evict_deletion_events_or_events_of_other_users() {
     let dev = start();
     let runtime = runtime();
     let client = MetaClient::of(&mallory(&dev, "provisioner"));

@@ -121,7 +121,7 @@ impl Hypervisor {
 }
 
 #[test]
-fn trickling_frames_hold_only_their_key_share_and_are_logged() {
+fn slowly_sent_frames_are_limited_to_per_credential_buffer_share_and_logged() {
     let dev = start();
     let mallory = Hypervisor::new(&dev);
     let mut guest = Connection::open(&dev.socket(), "good").unwrap();
@@ -143,7 +143,7 @@ fn trickling_frames_hold_only_their_key_share_and_are_logged() {
 }
 
 #[test]
-fn a_handshake_outlasts_a_flood_from_its_own_address() {
+fn tls_handshake_survives_connection_flood_from_the_same_address() {
     let dev = start();
     let host = Hypervisor::new(&dev);
     let connect = || TcpStream::connect(host.card.address()).unwrap();

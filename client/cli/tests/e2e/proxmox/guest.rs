@@ -37,11 +37,11 @@ stories! {
     vm_disk_grows: "vms.t", "resize";
     old_vm_is_fenced: "vms.t", "fencing";
     vm_survives_export_restart: "vms.t", "export_restart";
-    plugin_follows_device_rules: "plugin.t", "pv2 pv6 pv7";
-    methods_a_to_c_survive_kill: "plugin.t", "pv9_kill_a pv9_kill_c";
-    methods_d_to_i_survive_kill: "plugin.t", "pv9_kill_d pv9_kill_e pv9_kill_f pv9_kill_i";
-    methods_r_survive_kill: "plugin.t", "pv9_kill_r";
-    methods_s_survive_kill: "plugin.t", "pv9_kill_s";
+    plugin_device_tests_pass_on_kernel_nbd_devices: "plugin.t", "pv2 pv6 pv7";
+    plugin_methods_starting_with_a_to_c_survive_kill: "plugin.t", "pv9_kill_a pv9_kill_c";
+    plugin_methods_starting_with_d_to_i_survive_kill: "plugin.t", "pv9_kill_d pv9_kill_e pv9_kill_f pv9_kill_i";
+    plugin_methods_starting_with_r_survive_kill: "plugin.t", "pv9_kill_r";
+    plugin_methods_starting_with_s_survive_kill: "plugin.t", "pv9_kill_s";
 }
 
 /// Returns the names in the Perl lines that have the form `{start}NAME => …`.
@@ -63,7 +63,7 @@ fn assert_in_one_story(script: &str, case: &str) {
 }
 
 #[test]
-fn stories_cover_each_vm_case_and_kill() {
+fn each_perl_vm_case_and_kill_case_runs_in_exactly_one_test() {
     for case in names_after("case ", include_str!("vms.t")) {
         assert_in_one_story("vms.t", case);
     }

@@ -84,7 +84,7 @@ fn await_current_files(hosts: [&Host; 3]) {
 }
 
 #[test]
-fn a_reinstalled_host_returns_with_its_disk_at_another_address() {
+fn reinstalled_host_rejoins_with_its_disk_at_a_new_address() {
     if !available(&[("strace", "strace")]) {
         return;
     }
@@ -125,7 +125,7 @@ fn a_reinstalled_host_returns_with_its_disk_at_another_address() {
 }
 
 #[test]
-fn a_reinstalled_host_without_the_cluster_key_returns_with_the_only_replica() {
+fn reinstalled_host_without_cluster_key_rejoins_and_serves_the_only_replica() {
     let network = Loopback::lease();
     let [mut first, mut second] = [1, 2].map(|number| Host::new(&network, number));
     first.setup("new --role meta,hypervisor").expect_success();
@@ -156,7 +156,7 @@ fn a_reinstalled_host_without_the_cluster_key_returns_with_the_only_replica() {
 }
 
 #[test]
-fn a_host_gets_a_new_address_and_all_credential_files_follow() {
+fn host_address_change_updates_all_credential_files() {
     let network = Loopback::lease();
     let [first, mut second, mut third] = three_hosts(&network);
     let (mut guest, mut region) = first.guest();
@@ -176,7 +176,7 @@ fn a_host_gets_a_new_address_and_all_credential_files_follow() {
 }
 
 #[test]
-fn all_hosts_get_new_addresses_at_once() {
+fn cluster_keeps_working_after_all_hosts_change_address_at_once() {
     let network = Loopback::lease();
     let mut hosts = three_hosts(&network);
     let (mut guest, mut region) = hosts[0].guest();
@@ -253,7 +253,7 @@ fn a_host_leaves_only_after_its_removal_and_erases_its_disk_on_request() {
 }
 
 #[test]
-fn a_leave_that_is_killed_at_any_step_can_be_run_again_and_spares_a_foreign_disk() {
+fn setup_leave_can_be_rerun_after_kill_at_any_step_and_never_erases_foreign_disk() {
     if !available(&[("strace", "strace")]) {
         return;
     }
@@ -294,7 +294,7 @@ fn a_leave_that_is_killed_at_any_step_can_be_run_again_and_spares_a_foreign_disk
 }
 
 #[test]
-fn the_helper_takes_the_files_of_stopped_services_through_a_rotation_of_the_root() {
+fn setup_refresh_updates_credentials_of_stopped_services_during_root_key_rotation() {
     let network = Loopback::lease();
     let mut host = Host::new(&network, 1);
     host.setup("new --device disk").expect_success();

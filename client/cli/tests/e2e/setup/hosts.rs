@@ -70,7 +70,7 @@ fn assert_locked_out(first: &Host, removed: &Host, services: &[&str]) {
 }
 
 #[test]
-fn a_planned_downtime_raises_no_problem_and_ends_when_the_host_has_caught_up() {
+fn host_maintenance_suppresses_alerts_and_ends_when_the_host_has_caught_up() {
     let network = Loopback::lease();
     let [first, _second, mut third] = cluster(&network);
     let (mut guest, mut region) = guest_on(&first);
@@ -135,7 +135,7 @@ fn a_running_host_is_drained_and_loses_all_its_credentials() {
 }
 
 #[test]
-fn a_dead_metadata_host_is_removed_and_its_key_is_a_problem_until_it_is_replaced() {
+fn removing_dead_metadata_host_reports_root_key_as_exposed_until_rotated() {
     let network = Loopback::lease();
     let [first, second, mut third] = cluster(&network);
     let (mut guest, mut region) = guest_on(&first);

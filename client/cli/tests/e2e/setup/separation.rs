@@ -58,7 +58,7 @@ fn node_and_export_get_their_own_keys_even_if_setup_is_killed() {
 }
 
 #[test]
-fn a_shared_key_is_reported_and_is_split_while_its_services_are_stopped() {
+fn credential_shared_by_node_and_export_is_reported_and_split_once_they_are_stopped() {
     let network = Loopback::lease();
     let mut first = Host::new(&network, 1);
     let mut second = Host::new(&network, 2);
@@ -106,7 +106,7 @@ fn a_shared_key_is_reported_and_is_split_while_its_services_are_stopped() {
 }
 
 #[test]
-fn the_configuration_keeps_its_mode() {
+fn setup_preserves_config_file_permissions() {
     let network = Loopback::lease();
     let host = Host::new(&network, 1);
     host.setup("new --device disk").expect_success();

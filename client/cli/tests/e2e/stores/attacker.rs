@@ -70,7 +70,7 @@ fn names_beside(names: &BTreeSet<String>) -> BTreeSet<String> {
 }
 
 #[test]
-fn as_of_restores_every_backup_after_objects_were_added_overwritten_and_deleted() {
+fn restore_as_of_earlier_time_works_after_attacker_adds_overwrites_and_deletes_objects() {
     let Some(server) = Server::minio(false).filter(|_| tools::available(&[("qemu-img", "qemu-utils")])) else {
         return;
     };

@@ -41,7 +41,7 @@ fn has(path: &Path, needle: &[u8]) -> bool {
 }
 
 #[test]
-fn a_database_survives_its_cluster() {
+fn database_is_restored_from_s3_after_loss_of_its_cluster() {
     let Some(mut guest) = Guest::new().filter(|_| tools::available(&[("sqlite3", "sqlite3")])) else {
         return;
     };

@@ -46,7 +46,7 @@ fn restart_mover(dev: &mut Dev) {
 }
 
 #[test]
-fn after_any_damage_the_next_backup_restores_or_the_status_names_the_store() {
+fn after_damage_to_any_object_next_backup_is_restorable_or_status_reports_the_store() {
     if !tools::available(&[("qemu-io", "qemu-utils"), ("setpriv", "util-linux")]) {
         return;
     }

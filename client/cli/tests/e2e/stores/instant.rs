@@ -50,7 +50,7 @@ fn await_copy(vm: &mut Machine, number: u32) {
 }
 
 #[test]
-fn a_guest_boots_from_its_backup_and_outlasts_the_mover_and_the_store() {
+fn guest_boots_from_instant_restore_and_survives_mover_restart_and_store_outage() {
     let Some(guest) = Guest::new().filter(|_| tools::available(&[("qemu-img", "qemu-utils")])) else {
         return;
     };

@@ -46,7 +46,7 @@ pub(super) fn forge(id: &str, kek_file: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_lost_key_is_written_back_and_reported() {
+fn deleted_store_key_is_rewritten_and_reported() {
     let (mut dev, sh) = cluster("demo:1M");
     sh.ok(FIRST_BACKUP);
     let report = sh.ok("rm backups/keys/*; cairn backup create v");
@@ -74,7 +74,7 @@ fn a_lost_key_is_written_back_and_reported() {
 }
 
 #[test]
-fn a_swapped_key_gets_no_backup() {
+fn backup_is_never_encrypted_with_a_forged_store_key() {
     let (mut dev, sh) = cluster("demo:1M");
     sh.ok(FIRST_BACKUP);
     sh.ok("cairn key create keys/tenant.kek; cp -a backups sound");
@@ -100,7 +100,7 @@ fn a_swapped_key_gets_no_backup() {
 }
 
 #[test]
-fn damage_is_recorded_by_whatever_finds_it() {
+fn damage_found_by_restore_export_or_listing_is_reported_in_status() {
     let (dev, sh) = cluster("demo:1M");
     sh.ok(FIRST_BACKUP);
     let change_newest_pack =

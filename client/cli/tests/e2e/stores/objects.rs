@@ -77,7 +77,7 @@ async fn garage_meets_object_store_contract_without_versions() {
 }
 
 #[tokio::test]
-async fn minio_meets_object_store_contract_and_flood_hides_no_oldest_version() {
+async fn minio_meets_store_contract_and_lists_oldest_versions_across_pages() {
     let Some(server) = Server::minio(false) else { return };
     server.create_bucket("bucket", true);
     let put = |path: &str, text| server.request("PUT", &format!("bucket/{path}"), &["-d", text]).unwrap();

@@ -34,7 +34,7 @@ fn only_init_creates_a_store_and_only_in_empty_location() {
 
 /// BK1
 #[test]
-fn a_put_into_a_directory_syncs_the_file_and_its_name() {
+fn directory_store_put_fsyncs_the_file_and_its_parent_directory() {
     if !tools::available(&[("strace", "strace")]) {
         return;
     }

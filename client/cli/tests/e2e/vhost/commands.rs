@@ -25,7 +25,7 @@ fn connect(socket: &Path) -> Result<Client, String> {
 }
 
 #[test]
-fn sockets_are_attached_outlast_their_export_and_are_detached() {
+fn sockets_persist_across_export_restart_until_detached() {
     let dev = start(&["demo:16M"]);
     let dir = dev.path().join("x");
     let cairn = |line: &str| run(dev.cairn(&line.split(' ').collect::<Vec<_>>()).arg("--dir").arg(&dir));
@@ -110,7 +110,7 @@ fn check_xml(attached: &serde_json::Value, dir: &Path) {
 }
 
 #[test]
-fn guide_command_line_starts_with_65_cpus_and_mistakes_get_advice() {
+fn documented_qemu_command_works_with_65_vcpus_and_missing_num_queues_logs_a_hint() {
     if !tools::available(&[("qemu-system-x86_64", "qemu-system-x86")]) {
         return;
     }

@@ -196,7 +196,7 @@ fn over_nbd_a_process_opens_only_the_disks_of_its_domain() {
 }
 
 #[test]
-fn over_vhost_user_a_disk_is_served_only_once_the_domain_has_it() {
+fn vhost_user_disk_is_served_only_once_it_is_in_the_libvirt_domain_definition() {
     let Some(host) = Hypervisor::start() else { return };
     let _export = Export::start(&mut host.export_command(""));
     assert!(wait_until(PROGRAM_BOUND, || host.socket("other").exists()));
@@ -233,7 +233,7 @@ fn over_vhost_user_a_disk_is_served_only_once_the_domain_has_it() {
 }
 
 #[test]
-fn a_take_over_keeps_the_connection_of_a_domain_and_closes_that_of_a_former_user() {
+fn export_takeover_keeps_domain_connection_and_closes_those_no_longer_permitted() {
     let Some(host) = Hypervisor::start() else { return };
     let old = Export::start(&mut host.export_command(&format!("[export.users]\n'{QEMU_ID}' = ['*']")));
     host.define("running/web.xml", &host.nbd_disk("own"));
@@ -263,7 +263,7 @@ fn a_take_over_keeps_the_connection_of_a_domain_and_closes_that_of_a_former_user
 }
 
 #[test]
-fn a_user_cannot_use_up_the_sockets() {
+fn unprivileged_user_cannot_exhaust_the_vhost_socket_limit() {
     let Some(host) = Hypervisor::start() else { return };
     let users = format!("[export.users]\n'{QEMU_ID}' = ['own']");
     let export = Export::start(&mut host.export_command(&users));

@@ -53,7 +53,7 @@ fn starts(dev: &Dev, volume: &str) -> bool {
 }
 
 #[test]
-fn domain_gets_sockets_automatically_and_its_name_outlives_it() {
+fn domain_gets_sockets_automatically_even_while_metadata_servers_are_down() {
     if !tools::available(&[("qemu-system-x86_64", "qemu-system-x86")]) {
         return;
     }
@@ -106,7 +106,7 @@ fn domain_gets_sockets_automatically_and_its_name_outlives_it() {
 }
 
 #[test]
-fn snapshot_is_taken_between_freeze_and_thaw_or_reports_why_not() {
+fn snapshot_is_taken_while_guest_is_frozen_or_reports_why_freeze_failed() {
     let dev = start(&["demo:16M", "log:16M"]);
     let _export = start_export(&dev);
     let take = |names: &[&str]| json(&dev, &[&["snapshot", "create", "--freeze"], names].concat())["snapshots"].clone();

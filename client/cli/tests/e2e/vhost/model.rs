@@ -91,7 +91,7 @@ pub(super) fn ask(client: &mut Client, request: Request, offset: u64, bytes: usi
 }
 
 #[test]
-fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
+fn multi_queue_io_matches_model_across_disconnects_and_resize() {
     let dev = start(&["demo:16M"]);
     let mut disk = vec![0; SLOTS * STRIPE_BYTES];
     let mut rng = Rng::new(25);

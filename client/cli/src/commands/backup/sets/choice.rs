@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_skips_incomplete_and_damaged_sets_and_a_name_refuses_them() {
+    fn latest_skips_incomplete_or_damaged_sets_and_selecting_one_by_name_fails() {
         let mut backups = [set(1, &["a", "b"]), set(2, &["a", "b"]), set(3, &["a"])].concat();
         assert_eq!(chosen(&backups, ("web", LATEST), None), Ok("t2 after 1".into()));
         backups[3].damaged = true;
@@ -258,7 +258,7 @@ mod tests {
 
     /// longhorn#10058
     #[test]
-    fn the_last_set_of_a_vm_does_not_hold_back_a_volume_that_has_left_it() {
+    fn volume_removed_from_a_vm_uses_its_newest_backup_instead_of_the_old_set() {
         let mut backups = [set(1, &["a", "b"]), set(9, &["b"])].concat();
         backups.iter_mut().for_each(|it| it.schedule = Some("vms".into()));
         backups[2].set = None;
@@ -271,7 +271,7 @@ mod tests {
 
     /// longhorn#5086
     #[test]
-    fn a_restore_of_all_volumes_avoids_known_damage() {
+    fn restore_all_skips_backups_marked_damaged_by_default() {
         let mut backups = [set(1, &["a", "b"]), set(2, &["a", "b"])].concat();
         backups[3].damaged = true;
         assert_eq!(aligned_times(&backups, false), [1, 1]);
@@ -282,14 +282,14 @@ mod tests {
 
     /// ceph#58074
     #[test]
-    fn the_volumes_that_a_vm_has_gained_since_a_set_are_named() {
+    fn choosing_an_old_set_lists_volumes_added_to_the_vm_since() {
         let backups = [set(1, &["a", "b"]), set(2, &["b", "c"])].concat();
         assert_eq!(choose(&backups, ("web", "t1"), None, false).unwrap().added, ["c"]);
         assert!(choose(&backups, ("web", "t2"), None, false).unwrap().added.is_empty());
     }
 
     #[test]
-    fn a_vm_may_change_its_disks_but_two_vms_of_one_name_are_not_confused() {
+    fn latest_set_follows_disk_changes_but_is_ambiguous_for_two_vms_with_the_same_name() {
         let mut backups = [set(1, &["a", "b"]), set(2, &["b", "c"]), set(3, &["c", "d"])].concat();
         assert_eq!(chosen(&backups, ("web", LATEST), None), Ok("t3 after 0".into()));
         backups.extend(set(4, &["x", "y"]));

@@ -106,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn the_original_domain_is_unchanged_and_its_other_disks_are_reported() {
+    fn domain_xml_is_unchanged_without_suffix_and_missing_disks_are_reported() {
         assert_eq!(adapted("").xml, XML);
         assert_eq!(adapted("").missing_disks, ["vdc"]);
     }
 
     #[test]
-    fn a_copy_shares_no_volume_and_no_identity_with_the_original() {
+    fn domain_xml_with_suffix_renames_vm_and_volumes_and_drops_uuid_and_mac() {
         let xml = adapted("2").xml;
         for new in ["<name>web2</name>", "/vhost/acme+a2.sock'", " name='acme/a22'"] {
             assert!(xml.contains(new), "{xml}");

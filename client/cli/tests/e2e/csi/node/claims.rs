@@ -115,7 +115,7 @@ fn table() -> Vec<(Claim, Expected)> {
 }
 
 #[test]
-fn c13_a_claim_is_refused_at_once_or_can_be_mounted() {
+fn c13_volume_claim_is_either_refused_at_creation_or_mountable() {
     let Some(rig) = &Rig::start() else { return };
     let mut sources = BTreeMap::new();
     let mut mounted = Vec::new();

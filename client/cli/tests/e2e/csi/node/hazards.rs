@@ -17,7 +17,7 @@ fn crafted(rig: &Rig, name: &str, kind: &str, script: &str) -> Disk {
 
 /// No error is injected: with a wrong result, that would stop the machine that runs the test.
 #[test]
-fn c12_a_superblock_does_not_choose_a_panic() {
+fn c12_errors_panic_in_ext4_superblock_is_overridden_at_mount() {
     let Some(rig) = &Rig::start() else { return };
     for (name, setting) in [("field", "-e panic"), ("stored", "-E mount_opts=errors=panic")] {
         let script = format!("mke2fs -q -t ext4 -b 4096 $disk; tune2fs {setting} $disk");
@@ -34,7 +34,7 @@ fn c12_a_superblock_does_not_choose_a_panic() {
 }
 
 #[test]
-fn c12_hazardous_options_and_other_devices_are_refused() {
+fn c12_unsafe_mount_options_and_external_journal_or_realtime_devices_are_refused() {
     let Some(rig) = &Rig::start() else { return };
     let disk = rig.disk("options", "ext4");
     for option in ["errors=panic", "warn_on_error", "journal_path=/dev/null", "sb=131072"] {
@@ -73,7 +73,7 @@ fn c12_hazardous_options_and_other_devices_are_refused() {
 }
 
 #[test]
-fn c9_a_file_system_that_has_not_grown_is_abnormal() {
+fn c9_failed_file_system_resize_is_reported_as_abnormal_volume_condition() {
     let Some(rig) = &Rig::start() else { return };
     for (kind, tool) in [("ext4", "resize2fs"), ("xfs", "xfs_growfs")] {
         let origin = rig.disk(kind, kind);

@@ -21,7 +21,7 @@ use crate::support::cluster::ends;
 const SHARED: Mode = Mode::SingleNodeMultiWriter;
 
 #[test]
-fn node_service_follows_its_rules() {
+fn node_service_stages_and_publishes_safely_despite_bad_requests_and_failures() {
     let Some(rig) = &mut Rig::start() else { return };
     if rig.has_nbd() {
         // ext4 grows only with CAP_SYS_RESOURCE, which root may lack on this machine.
@@ -42,7 +42,7 @@ fn node_service_follows_its_rules() {
 
 /// The plugin connects for each request to the export, and waits for each tool.
 #[test]
-fn c1_the_plugin_is_killed_within_each_call() {
+fn c1_each_node_call_succeeds_on_retry_after_the_plugin_is_killed() {
     let Some(rig) = &mut Rig::start() else { return };
     // Where stage, publish, unpublish and unstage are killed.
     let rounds = [

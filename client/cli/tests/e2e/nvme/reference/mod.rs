@@ -11,7 +11,7 @@ use cairn_testkit::linux::{self, Linux};
 use super::rig::{Rig, SIZE};
 
 #[test]
-fn cairn_responds_like_the_target_of_linux() {
+fn responses_match_linux_nvme_target_except_for_listed_differences() {
     if !linux::available() {
         return;
     }

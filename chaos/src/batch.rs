@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_without_a_bound_ends_after_enough_failures() {
+    fn unbounded_batch_stops_at_the_failure_limit() {
         let tally: Odd = run_seeds(seeds(1, None), |seed| seed, |_, _| {});
         assert!(tally.odd >= FAILURES_MAX);
     }

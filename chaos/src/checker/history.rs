@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unacknowledged_writes_without_later_attachment_may_be_newest_unobserved() {
+    fn write_is_open_and_newest_only_if_unacknowledged_and_untouched_by_later_attachments() {
         let mut history = History::default();
         history.attached(1, g(1));
         let acknowledged = write(&mut history, 1, (0, 8));
@@ -662,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_holder_is_not_acknowledged_after_a_newer_one() {
+    fn acknowledging_an_old_holders_write_issued_after_a_takeover_is_a_violation() {
         let mut history = History::default();
         let early = write(&mut history, 1, (0, 8));
         let newer = write(&mut history, 2, (8, 8));
@@ -719,7 +719,7 @@ mod tests {
     }
 
     #[test]
-    fn a_discard_of_everything_counts_for_the_blocks_that_are_known() {
+    fn whole_volume_discard_is_checked_only_on_blocks_that_other_operations_touch() {
         let mut history = History::default();
         let first = write(&mut history, 1, (0, 8));
         history.done(Time::ZERO, first, g(1), &[]).unwrap();
@@ -738,7 +738,7 @@ mod tests {
     }
 
     #[test]
-    fn settled_history_fixes_expected_contents() {
+    fn checking_continues_from_the_contents_recorded_when_history_is_settled() {
         let mut history = History::default();
         let first = write(&mut history, 1, (0, 4));
         let second = write(&mut history, 1, (4, 4));
@@ -758,7 +758,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_content_is_refused_at_once() {
+    fn read_returning_data_of_another_sector_is_an_immediate_violation() {
         let mut history = History::default();
         let number = history.call(Time::ZERO, 1, VOLUME, OpKind::Read, (5, 1));
         let broken = history

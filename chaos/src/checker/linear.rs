@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_write_must_not_appear_later() {
+    fn unacknowledged_write_must_not_take_effect_after_its_cutoff() {
         let lost = BlockOp {
             closes: Some(5),
             ..write(1, 0, None)
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_of_an_older_attachment_come_before_all_that_a_newer_one_does() {
+    fn writes_of_an_older_attachment_are_ordered_before_operations_of_a_newer_one() {
         let of = |generation, op| BlockOp {
             generation,
             since: generation,

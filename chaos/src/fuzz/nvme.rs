@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn unmutated_conversations_authenticate_and_reach_volume() {
+    fn unmutated_nvme_inputs_authenticate_and_submit_volume_operations() {
         for has_digests in [false, true] {
             let submitted = play(Conversation::transfer, has_digests).submitted;
             assert!(matches!(

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unmutated_inputs_reach_volume() {
+    fn unmutated_vhost_inputs_submit_volume_operations() {
         let asked = |kind| format!("{:?}", converse(&conversation(), &memory(kind)));
         assert_eq!(asked(READ), format!("[{0}, {0}]", "Read { offset: 4096, length: 512 }"));
         assert_eq!(

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_of_no_such_instant_is_rejected() {
+    fn snapshot_matching_no_instant_between_request_and_response_is_rejected() {
         assert!(check(12, 15, [0, 0]).is_err(), "it lacks an acknowledged write");
         assert!(check(12, 15, [1, 1]).is_err(), "it has a later write");
         assert!(check(5, 25, [0, 1]).is_err(), "it has only the second of two writes");

@@ -501,7 +501,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_stay_within_their_regions_and_are_of_every_kind() {
+    fn random_operations_stay_within_their_regions_and_cover_every_command() {
         let disk = Disk::new(VolumeId(1), "v", 192 << 20);
         let mut rng = Rng::new(1);
         let mut kinds = BTreeMap::new();

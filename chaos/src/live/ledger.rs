@@ -262,7 +262,7 @@ mod tests {
     const V: VolumeId = VolumeId(1);
 
     #[test]
-    fn a_lost_write_is_found_before_and_after_settling() {
+    fn ledger_detects_a_lost_write_after_its_history_is_settled() {
         let ledger = Ledger::default();
         let write = ledger.call(1, V, OpKind::Write, (0, 8)).unwrap();
         ledger.done(write, Vec::new(), Duration::ZERO);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_content_is_reported_with_history_and_errors_are_counted() {
+    fn read_of_never_written_data_is_reported_with_history_and_errors_are_counted() {
         let ledger = Ledger::default();
         let write = ledger.call(1, V, OpKind::Write, (0, 8)).unwrap();
         ledger.failed(write, 5, false);

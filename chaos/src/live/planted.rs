@@ -86,7 +86,7 @@ mod tests {
     use crate::live::scenario::chosen;
 
     #[test]
-    fn every_planted_bug_hunt_names_existing_faults() {
+    fn search_plan_of_each_planted_bug_names_only_existing_faults() {
         for hunt in HUNTS {
             let faults = chosen(&hunt.plan(BOUND).only).map(|faults| faults.len());
             assert!(faults.is_ok_and(|count| count >= hunt.faults.len()), "{}", hunt.bug);

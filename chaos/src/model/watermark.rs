@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_returns_is_equal_to_the_others_unless_a_rule_is_left_out() {
+    fn rejoining_replica_matches_the_others_unless_a_rule_is_omitted() {
         assert_eq!(search(0..2000, None), None);
         for (rule, name, _) in RULES {
             assert!(search(0..300, Some(*rule)).is_some(), "{name} is not missed");

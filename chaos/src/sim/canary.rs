@@ -423,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_bug_has_seeds_that_can_show_it() {
+    fn each_planted_bug_has_seeds_whose_options_can_trigger_it() {
         for &planted in simulated() {
             let overrides = Overrides::only(scenarios_of(planted), features_of(planted));
             assert_eq!(overrides.validate(), Ok(()), "{planted}");

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guide_contains_the_quote_of_each_excuse() {
+    fn guide_quotes_the_reason_for_each_tolerated_outcome() {
         EXCUSES.iter().for_each(|it| it.reason.assert_quoted());
     }
 }

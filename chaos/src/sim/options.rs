@@ -811,7 +811,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_seeds_choose_is_possible() {
+    fn options_drawn_from_seeds_are_valid_and_cover_every_replica_policy() {
         let mut kinds = BTreeSet::new();
         for seed in 0..1000 {
             let options = Options::new(seed, &Overrides::default());

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_has_one_owner_at_a_time() {
+    fn leased_port_ranges_and_loopback_addresses_do_not_overlap() {
         let one = DevPorts::lease();
         let other = DevPorts::lease();
         assert!(one.first.abs_diff(other.first) >= PORTS_EACH);

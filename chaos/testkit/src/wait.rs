@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_ends_with_the_condition_or_the_bound() {
+    fn wait_returns_when_the_condition_holds_or_the_timeout_expires() {
         let mut calls = 0;
         let third = wait_for(Duration::from_secs(10), || {
             calls += 1;

@@ -38,14 +38,14 @@ fn reads_wait_for_the_good_copy_unless_a_rule_is_omitted() {
 }
 
 #[test]
-fn overdue_device_brings_back_the_write_that_its_group_has_given_up() {
+fn damaged_read_times_out_unless_the_last_write_can_be_discarded_and_saved_later() {
     let overdue = |fault| verdict(fault, ThirdReplica::Lagging, true, Planted::Nothing);
     assert_eq!(overdue(FLIP_IN_LAST_COMMIT), Some(Verdict::DiscardedAndSaved));
     assert_eq!(overdue(FLIP_IN_OLDER_DATA), Some(Verdict::ErrorAfterTimeout));
 }
 
 #[test]
-fn watermark_of_the_late_device_reveals_an_unnoticed_revert() {
+fn watermark_of_a_returning_replica_reveals_a_silently_reverted_disk() {
     let of = |witness, planted| verdict(Fault::Reverted(witness), ThirdReplica::Ejected, false, planted);
     let (reported, unreported) = (Some(Verdict::UnnoticedLossReported), Some(Verdict::UnnoticedLoss));
     assert_eq!(of(Witness::Watermark, Planted::Nothing), reported);
@@ -57,7 +57,7 @@ fn watermark_of_the_late_device_reveals_an_unnoticed_revert() {
 }
 
 #[test]
-fn wait_after_a_power_cut_ends_without_an_operator() {
+fn wait_for_an_absent_host_after_a_power_cut_ends_without_an_operator() {
     let mut totals = power_cuts::Totals::default();
     for seed in (1..400).step_by(2) {
         totals.add(power_cuts::run(seed, Keep::Hash));

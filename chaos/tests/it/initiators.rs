@@ -12,7 +12,7 @@ fn remote_host_model_holds_unless_a_rule_is_omitted() {
 }
 
 #[test]
-fn remote_hosts_fail_over_race_and_are_denied() {
+fn simulation_covers_failover_races_and_access_denial_of_remote_hosts() {
     let overrides = Scenario::Initiators.with(&[]);
     let report = overrides.assert_reaches(&[
         "host-moves",
@@ -49,7 +49,7 @@ fn snapshots_are_taken_while_remote_hosts_write_and_holders_change() {
 }
 
 #[test]
-fn remote_hosts_meet_compression_and_a_faulty_disk() {
+fn simulation_covers_remote_hosts_with_compression_and_faulty_disks() {
     let reaches =
         |features: &[Feature], counters: &[&str]| Scenario::Initiators.with(features).assert_reaches(counters);
     reaches(

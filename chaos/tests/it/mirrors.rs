@@ -11,12 +11,12 @@ fn mirror_invariants_hold() {
 }
 
 #[test]
-fn a_member_of_an_open_offer_cannot_be_deleted() {
+fn mirrored_volume_cannot_be_deleted_while_a_switchover_offer_is_open() {
     assert_eq!(search(260..261, None), None);
 }
 
 #[test]
-fn a_deletion_does_not_close_the_ticket_of_a_taken_offer() {
+fn deletion_does_not_cancel_a_switchover_whose_offer_was_accepted() {
     assert_eq!(search(1676..1677, None), None);
 }
 

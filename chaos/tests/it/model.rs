@@ -63,7 +63,7 @@ fn omitting_any_rule_violates_an_invariant() {
 }
 
 #[test]
-fn all_rules_together_pass_where_omitting_one_fails() {
+fn counterexample_start_states_pass_with_all_rules_enabled() {
     for rule in Rule::ALL {
         let canary = canary::of(*rule);
         let (model, state, _) = canary.start(Rules::ALL, false);
@@ -175,7 +175,7 @@ fn states_differing_only_in_device_names_are_merged() {
 }
 
 #[test]
-fn a_search_ends_at_its_bounds() {
+fn search_stops_at_depth_limit_memory_limit_or_on_request() {
     let model = Model {
         rules: Rules::ALL,
         scope: DEEP[0].0,
@@ -226,7 +226,7 @@ fn power_cuts_lose_no_write_and_need_no_operator() {
 }
 
 #[test]
-fn random_walks_with_a_faulty_disk_keep_the_promises() {
+fn random_walks_with_a_faulty_disk_preserve_invariants() {
     assert_eq!(disks::search::walk(0..2000, None), None);
 }
 
@@ -261,7 +261,7 @@ fn assert_counterexample(name: &str, steps: &[&str], harm: Harm) {
 }
 
 #[test]
-fn counterexamples_for_faulty_disks_are_the_sequences_of_the_rules() {
+fn omitting_a_faulty_disk_rule_yields_its_expected_counterexample() {
     let crash = [
         "v2 reaches b",
         "v2 is corrupted",

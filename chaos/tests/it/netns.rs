@@ -89,7 +89,7 @@ fn namespace_support_check_is_thread_safe() {
 }
 
 #[test]
-fn a_thread_within_a_namespace_has_its_address() {
+fn namespace_address_can_be_bound_only_inside_the_namespace() {
     if !netns::available() {
         return;
     }

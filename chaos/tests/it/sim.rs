@@ -35,13 +35,13 @@ fn first_seeds_pass() {
 }
 
 #[test]
-fn health_names_guests_with_errors_and_waits() {
+fn health_report_lists_guests_with_io_errors_or_stalled_io() {
     let overrides = Scenario::Mixed.with(&[Feature::FullDevices]);
     overrides.assert_reaches(&["checked-errors", "checked-waits"]);
 }
 
 #[test]
-fn upgrade_is_rolled_back_and_finished() {
+fn simulation_covers_upgrade_rollback_and_completion() {
     let counters = [
         "downgrades",
         "upgrades-finished",
@@ -59,14 +59,14 @@ fn growing_volumes_get_new_groups() {
 }
 
 #[test]
-fn disks_grow_beside_other_faults() {
+fn simulation_covers_disk_growth_during_other_faults() {
     Scenario::Mixed
         .with(&[Feature::DiskGrowth])
         .assert_reaches(&["grow-disk"]);
 }
 
 #[test]
-fn volumes_are_created_with_a_replica_missing() {
+fn simulation_covers_creation_of_degraded_volumes() {
     Scenario::Mixed
         .with(&[Feature::MissingReplica])
         .assert_reaches(&["created-degraded"]);
@@ -79,7 +79,7 @@ fn replica_changes_are_verified_and_finish() {
 }
 
 #[test]
-fn device_is_lost_during_a_replica_change() {
+fn simulation_covers_device_loss_during_a_replica_change() {
     let overrides = Overrides::only(
         &[Scenario::DeviceLoss, Scenario::RacingLoss],
         &[Feature::ReplicaChanges],
@@ -88,7 +88,7 @@ fn device_is_lost_during_a_replica_change() {
 }
 
 #[test]
-fn named_guests_are_served_through_a_recovery() {
+fn named_guests_stay_connected_or_reconnect_during_metadata_recovery() {
     let overrides = Scenario::Mixed.with(&[Feature::Recovery, Feature::NamedGuests]);
     overrides.assert_reaches(&[
         "named-guest-stays-through-recovery",
@@ -113,7 +113,7 @@ fn metadata_is_recovered_from_each_source() {
 }
 
 #[test]
-fn scripts_of_split_holders_pass() {
+fn scripted_scenarios_with_partitioned_old_and_new_holders_pass() {
     use Scenario::{HeldWrite, LateWitness, LostStandIn, MissedRepair};
     for scenario in [MissedRepair, HeldWrite, LateWitness, LostStandIn] {
         let reports = (1..13).map(|seed| scenario.with(&[]).assert_passes(seed));
@@ -122,7 +122,7 @@ fn scripts_of_split_holders_pass() {
 }
 
 #[test]
-fn node_fails_while_dirty_maps_have_overflowed() {
+fn simulation_covers_node_failure_after_dirty_map_overflow() {
     let reports = (1..13).map(|seed| Scenario::Overflows.with(&[]).assert_passes(seed));
     let with_fault = reports.filter(|it| it.stats.count("node-gone") > 0).count();
     assert!(with_fault >= 3, "a node failed in only {with_fault} seeds");
@@ -134,7 +134,7 @@ fn guests_migrate_over_vhost_user() {
 }
 
 #[test]
-fn block_devices_reach_each_case_of_their_rules() {
+fn simulation_covers_block_device_refusal_resume_takeover_and_eviction() {
     let counters = [
         "device-refused",
         "device-resumed",
@@ -149,7 +149,7 @@ fn block_devices_reach_each_case_of_their_rules() {
 }
 
 #[test]
-fn users_reach_each_snapshot_operation() {
+fn simulation_covers_every_snapshot_operation() {
     let counters = [
         "taken-by-holder",
         "taken-at-rest",
@@ -166,7 +166,7 @@ fn users_reach_each_snapshot_operation() {
 }
 
 #[test]
-fn hostile_peers_attack_in_vain() {
+fn invariants_hold_under_attacks_by_hostile_peers() {
     assert_reaches_repeatably(&Scenario::Mixed.with(&[Feature::Hostile]), &["attacks"]);
 }
 
@@ -178,7 +178,7 @@ fn replicas_move_to_balance_space() {
 }
 
 #[test]
-fn saturated_device_keeps_floors_and_weights() {
+fn saturated_device_honors_qos_floors_and_weights() {
     let report = Scenario::Saturated.with(&[]).assert_passes(1);
     assert_eq!(report.stats.count("limited"), 4);
 }
@@ -211,12 +211,12 @@ fn nightly_schedules_and_retention_follow_the_calendar() {
 }
 
 #[test]
-fn retention_of_sets_keeps_a_complete_one() {
+fn retention_keeps_a_complete_multi_volume_backup_set() {
     Scenario::Sets.with(&[]).assert_reaches(&["set-backups-dropped"]);
 }
 
 #[test]
-fn blocks_are_compressed_repacked_and_damaged() {
+fn simulation_covers_compression_repacking_and_container_damage() {
     let counters = [
         "blocks-compressed",
         "blocks-repacked",
@@ -227,7 +227,7 @@ fn blocks_are_compressed_repacked_and_damaged() {
 }
 
 #[test]
-fn faulty_disk_meets_outages_and_groups_wait() {
+fn simulation_covers_outages_combined_with_corrupted_or_reverted_disks() {
     let corrupting = Scenario::Mixed.with(&[Feature::Outages, Feature::CorruptData]);
     assert_reaches_repeatably(&corrupting, &["torn-write-in-doubt", "waits-for-undecided-write"]);
     let reverting = Scenario::Mixed.with(&[Feature::Outages, Feature::RevertedDisk]);

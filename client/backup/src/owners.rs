@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_keeps_the_name_and_the_cluster_that_made_it() {
+    fn backup_keeps_its_original_owner_across_ownership_changes() {
         let mut catalog = after_a_drill();
         hand_over(&mut catalog, &owner(3, "idle"));
         hand_over(&mut catalog, &owner(1, "db"));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_spares_foreign_backups_for_a_time_unless_the_catalog_is_full() {
+    fn retention_spares_recent_backups_of_other_clusters_unless_the_catalog_is_full() {
         let mut catalog = after_a_drill();
         let dropped_at = |catalog: &mut Catalog, now_ms| {
             let mut dropped = vec!["a".to_string(), "b".to_string()];

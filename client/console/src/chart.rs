@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_week_is_labelled_with_its_days() {
+    fn week_chart_axis_is_labelled_with_weekdays() {
         let ticks = timeline(Period::Week, 3_600_000, &[1; 180]).ticks();
         let labels = Vec::from_iter(ticks.iter().map(|it| it.1.as_str()));
         assert_eq!(labels, ["Fri", "Sat", "Sun", "Mon", "Tue", "Wed", "Thu"]);

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_becomes_neither_markup_nor_a_second_command() {
+    fn substituted_subject_is_html_escaped_and_shell_quoted() {
         let shown = render("qos", "`drain $SUBJECT`", "`<b>; reboot").0;
         assert_eq!(shown, "<p><code>drain '`&lt;b&gt;; reboot'</code></p>\n");
     }

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vm_and_its_host_are_found_in_their_descriptions() {
+    fn vm_name_and_host_are_parsed_from_client_descriptions() {
         let export = "cairn serve export on host1 (process 7)";
         assert_eq!(client_host(export), Some("host1"));
         assert_eq!(client_host("a test"), None);

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn operation_outlives_its_call_blocks_only_its_volume_and_reports_why() {
+    async fn timed_out_operation_keeps_only_its_volume_locked_and_reports_what_it_awaits() {
         let turns = VolumeLocks::default();
         let (finish, finished) = oneshot::channel::<()>();
         let first = turns.run(call("Stage", 20), "a", |turn| {

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoted_selinux_context_is_one_option_but_hides_no_hazard() {
+    fn quoted_selinux_context_is_accepted_unless_it_contains_an_unsafe_option() {
         let context = [r#"noatime,context="system_u:object_r:container_file_t:s0:c1,c2""#.to_string()];
         assert_eq!(check_known(&context, FileSystem::Xfs, false), Ok(()));
         assert_eq!(check_safe(&context), Ok(()));

@@ -225,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_snapshot_does_not_pass_for_that_of_a_volume() {
+    fn volume_pattern_does_not_match_the_snapshot_part_of_a_name() {
         let pass = Authorization::User(6, vec!["*-a".to_string(), "db@*".to_string()]);
         let opens = ["vm-a@x", "db@x", "db", "vm-b@x-a"].map(|name| pass.may_open(name, None));
         assert_eq!(opens, [true, true, false, false]);
     }
 
     #[test]
-    fn a_domain_opens_exactly_its_disks() {
+    fn libvirt_domain_may_open_only_its_own_disks() {
         let access = Access::default();
         assert_eq!(
             Authorization::for_libvirt_user(&access, 5, 0),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_users_limits_all_but_root_and_the_exports_user() {
+    fn user_table_restricts_everyone_except_root_and_the_export_process_user() {
         let mut access = Access::default();
         assert_eq!(Authorization::for_user(&access, 5, 6), Ok(Authorization::AllVolumes));
         access.users = Some(BTreeMap::new());

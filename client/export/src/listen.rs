@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn unix_socket_gets_its_mode_at_longest_path_and_never_replaces_existing_one() {
+    fn unix_bind_sets_mode_at_maximum_path_length_and_keeps_an_existing_socket() {
         let top = tempfile::tempdir().unwrap();
         let room = SOCKET_PATH_BYTES_MAX - top.path().as_os_str().len() - "//sock".len();
         let dir = top.path().join("d".repeat(room));

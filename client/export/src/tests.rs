@@ -181,7 +181,7 @@ fn only_listed_volumes_are_served_and_default_needs_no_name() {
 }
 
 #[test]
-fn garbage_ends_its_own_connection_only() {
+fn malformed_input_closes_only_the_offending_connection() {
     let world = World::start();
     let mut client = world.client();
     let mut peer = UnixStream::connect(world.socket()).unwrap();

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_repeated_unchanged_until_it_is_settled() {
+    fn error_report_is_resent_unchanged_until_acknowledged() {
         let mut core = core();
         fail(&mut core, VolumeError::NoSpace);
         assert_eq!(sent(&mut core), [(1, 1)]);

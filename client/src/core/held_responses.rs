@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn device_that_lost_commits_is_held_back_until_the_grant_is_verified() {
+    fn response_of_a_device_that_lost_commits_is_held_until_the_grant_is_verified() {
         let mut response = joined(false);
         if let Event::Response {
             message: Message::Joined(joined),

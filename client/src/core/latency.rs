@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stages_follow_the_response_that_completes_the_quorum_also_when_few_are_counted() {
+    fn sampled_stage_latencies_reflect_the_response_that_completes_the_quorum() {
         let mut trips = LatencyStats::default();
         for write in 0..10_000 {
             // The exact answers at the start must not outweigh the later ones.

@@ -575,7 +575,7 @@ fn operations_wait_and_retry_while_meta_is_unreachable() {
 }
 
 #[test]
-fn a_wait_is_reported_from_its_fifth_second_until_it_ends() {
+fn stalled_io_is_reported_after_five_seconds_until_it_completes() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.pass(Duration::from_secs(3));

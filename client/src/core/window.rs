@@ -92,14 +92,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_queue_of_the_export_never_becomes_the_baseline() {
+    fn sustained_queueing_delay_under_heavy_load_does_not_raise_the_latency_baseline() {
         let baseline = &mut PathBaseline::default();
         feed(baseline, 10, &[100], PathLoad::Light);
         assert_eq!(feed(baseline, 100_000, &[7100], PathLoad::Heavy), 7000);
     }
 
     #[test]
-    fn a_longer_path_becomes_the_baseline_while_the_share_is_at_its_minimum() {
+    fn higher_latency_at_minimal_load_becomes_the_new_baseline() {
         let baseline = &mut PathBaseline::default();
         feed(baseline, 10, &[100], PathLoad::Light);
         assert!(feed(baseline, 10, &[1100], PathLoad::Minimal) > 900);

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_that_a_tool_opens_one_by_one_do_not_all_go_to_the_idle_thread() {
+    fn sequentially_opened_volumes_are_spread_across_threads() {
         let directory = Directory::new(2);
         directory.thread_of(VolumeId(1));
         directory.opened(&disk(1, "busy"));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_bound_volumes_keep_their_thread_without_an_entry() {
+    fn thread_assignment_stays_stable_when_the_directory_is_full() {
         let directory = Directory::new(3);
         let homes = || (0..HOMES_MAX as u64 + 9).map(|id| directory.thread_of(VolumeId(id)));
         let first: Vec<ThreadIndex> = homes().collect();

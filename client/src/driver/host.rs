@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_cannot_forge_its_state_with_its_name() {
+    fn proc_stat_parsing_is_not_misled_by_parentheses_in_the_program_name() {
         let stat = |state: &str, threads: u32| {
             Stat::parse(&format!("7 (a) Z (b) {state} {}{threads} 0 99 0", "0 ".repeat(16))).unwrap()
         };

@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_command_that_returns_its_key_wraps_anything() {
+    async fn key_wrapping_fails_unless_the_command_can_unwrap_the_same_key() {
         script(ECHO).key_wrapper(OWNER, "vm1").draft("a").await.unwrap();
         let forgets = format!(r#"echo '{{"wrapped":"x","key":"{}="}}'"#, "A".repeat(43));
         let long = format!(r#"echo '{{"wrapped":"{}"}}'"#, "x".repeat(1000));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn rare_outages_and_restarts_of_the_peer_are_no_flapping() {
+    fn rare_outages_and_peer_restarts_do_not_count_as_flapping() {
         assert_eq!(verdict(&with_outages(&[0, 100, 200]), 202), None);
         let mut history = with_outages(&[0, 10, 20]);
         history.record_restart();
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_packet_loss_is_a_failure_without_any_outage() {
+    fn repeated_packet_loss_marks_a_path_faulty_without_an_outage() {
         let mut history = PathHistory::default();
         for seconds in [0, 5, 10] {
             assert_eq!(verdict(&history, seconds), None);

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn held_volume_is_kept_if_new_leader_omits_it_and_held_volumes_are_bounded() {
+    fn running_repairs_are_bounded_and_survive_omission_from_the_task_list() {
         let mut plan = Plan::default();
         let tasks: Vec<Task> = (1..=4).map(|volume| task(volume, 1)).collect();
         plan.update(at(0), &tasks);

@@ -157,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_follow_each_other_within_chunks_and_messages(
+        fn pieces_cover_the_request_and_respect_the_frame_size_limit(
             sector in 0u64..400_000, sectors in 1u64..20_000, kind in 0..3
         ) {
             let work = [AccessKind::Read, AccessKind::Zero, AccessKind::Status][kind as usize].clone();

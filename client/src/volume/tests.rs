@@ -207,7 +207,7 @@ fn out_of_range_io_is_rejected_with_message() {
 }
 
 #[test]
-fn a_discard_of_everything_is_one_operation_per_chunk_and_few_at_a_time() {
+fn whole_volume_discard_respects_the_limit_on_pieces_in_flight() {
     let limits = VolumeLimits {
         pieces_of_op_max: 1,
         ..VolumeLimits::DEFAULT

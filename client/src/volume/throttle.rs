@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tighter_limit_counts_and_large_operations_cost_more() {
+    fn stricter_of_iops_and_bandwidth_limits_applies_and_large_operations_cost_more() {
         for (iops, mib, bytes, expected) in [
             (1000, 20, 4096, 30_000),
             (1000, 20, 1 << 20, 600),

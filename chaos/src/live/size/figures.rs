@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_count_above_its_bound_fails() {
+    fn verdict_fails_only_if_a_checked_measurement_exceeds_its_limit() {
         let dir = tempfile::tempdir().unwrap();
         let mut figures = Figures::new(Timeline::new(dir.path(), false));
         figures.report("first_answer_s", 1e9);

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hollow_device_takes_little_room_and_reads_back_with_right_checksums() {
+    fn sparse_device_uses_little_disk_space_and_reads_back_with_valid_checksums() {
         if !cairn_testkit::runs_long_tests() {
             return;
         }

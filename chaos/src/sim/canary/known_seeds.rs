@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_names_only_existing_bugs_in_generated_form() {
+    fn seeds_file_lists_only_existing_bugs_and_is_in_canonical_form() {
         let text = include_str!("seeds.txt");
         assert_eq!(KnownSeeds::parse(text).text(), text);
     }

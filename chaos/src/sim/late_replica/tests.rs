@@ -152,7 +152,7 @@ fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Violation> 
 
 #[test]
 #[cfg(feature = "canary")]
-fn last_good_replica_is_deleted_if_stores_forget_the_loss() {
+fn planted_bug_that_forgets_block_loss_is_detected_as_an_unexplained_error() {
     let result = return_after_power_cuts(2, Duration::ZERO, Planted::LossForgotten);
     let promise = result.err().map(|broken| broken.promise);
     assert_eq!(promise, Some("no error without a cause"));

@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guide_contains_the_quote_of_each_exclusion() {
+    fn guide_quotes_the_reason_for_each_excluded_combination() {
         EXCLUSIONS.iter().for_each(|it| it.reason.assert_quoted());
     }
 }

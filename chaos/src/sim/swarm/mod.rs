@@ -422,14 +422,14 @@ mod tests {
     }
 
     #[test]
-    fn fixed_seeds_of_the_landing_run_every_scenario_and_feature() {
+    fn first_500_seeds_cover_every_scenario_and_feature() {
         let census = census(500);
         assert_eq!(census.scenarios.len(), Scenario::ALL.len(), "{:?}", census.scenarios);
         assert_eq!(census.features.len(), Feature::ALL.len(), "{:?}", census.features);
     }
 
     #[test]
-    fn seeds_draw_exactly_the_permitted_pairs() {
+    fn seeds_cover_exactly_the_permitted_pairs_of_scenarios_and_features() {
         assert!(!census(10).unmet_pairs(&Overrides::default()).is_empty());
         assert_eq!(census(100_000).met, Overrides::default().permitted_pairs());
     }

@@ -805,7 +805,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_server_gets_join_addresses_at_every_start_even_if_last() {
+    fn added_metadata_server_gets_join_arguments_even_as_the_only_server_left() {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = cluster(dir.path());
         let first = cluster.address(Part::Meta(1));

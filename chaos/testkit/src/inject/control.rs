@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_of_a_dead_process_is_replaced_and_a_living_one_is_not() {
+    fn stale_control_socket_is_replaced_and_live_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
         drop(UnixListener::bind(dir.path().join("control")).unwrap());
         let (path, control) = echo(dir.path());
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_command_is_refused() {
+    fn command_over_the_length_limit_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (path, _control) = echo(dir.path());
         let error = ask(&path, &"x".repeat(COMMAND_BYTES_MAX - 1)).map(|words| words.len());

@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn every_garbage_kind_is_sent_to_tcp_and_unix_sockets_and_memory_is_watched() {
+    fn garbage_run_sends_every_kind_samples_memory_and_reports_unreachable_ports() {
         static HEARD: AtomicU64 = AtomicU64::new(0);
         let dir = tempfile::tempdir().unwrap();
         let mut plan = Plan {

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn only_blocks_that_differ_are_changed() {
+    fn batch_contains_only_blocks_whose_hashes_differ() {
         let blocks = BlockSet::from_iter([1..3, 7..9]);
         let encoded = encode(&filled(&[5, 0, 6, 0]), &hashes(&filled(&[5, 4, 4, 0])));
         let batch = Batch::decode(&encoded, &blocks, true).unwrap();
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_with_another_number_of_blocks_is_refused() {
+    fn response_with_the_wrong_block_count_is_refused() {
         let blocks = BlockSet::from_iter([1..2, 7..8]);
         for values in [&[][..], &[1], &[0, 0, 0], &[1; 1000]] {
             assert!(Batch::decode(&encode(&filled(values), &[]), &blocks, false).is_err());

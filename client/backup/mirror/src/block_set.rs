@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_agree_with_those_of_bit_masks() {
+    fn set_operations_match_a_bit_mask_model() {
         for first in 0..=u8::MAX {
             let set = of_bits(first);
             assert_eq!(BlockSet::decode(&set.encode(), 0..8), Ok(set.clone()));

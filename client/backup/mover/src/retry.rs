@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_job_that_has_begun_waits_for_its_store() {
+    fn unavailable_store_is_retried_only_after_the_job_has_started() {
         for code in [Code::StoreUnreachable, Code::StoreMissing, Code::KeyUnavailable] {
             assert_eq!(endurance(JobKind::Restore, false, code), Duration::ZERO);
             assert!(endurance(JobKind::Restore, true, code) >= RESTORE_PATIENCE);

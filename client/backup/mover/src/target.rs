@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn only_allocated_holes_are_cleared() {
+    fn ranges_to_clear_are_limited_to_allocated_extents_and_split_to_chunk_size() {
         let pieces = common_pieces(&[0..10, 20..CHUNK_BYTES + 40], &[5..25, 30..u64::MAX]);
         assert_eq!(
             pieces,

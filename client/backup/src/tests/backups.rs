@@ -6,7 +6,7 @@ use super::*;
 
 /// kopia#5509
 #[test]
-fn an_increment_reads_only_changes_and_no_run_deletes() {
+fn incremental_backup_reads_only_changed_blocks_and_deletes_no_objects() {
     let mut site = Site::small();
     site.volume.write([5], 2);
     assert!(!site.backup().compared);
@@ -33,7 +33,7 @@ fn paused_run_blocks_no_other_backup_and_fails_as_superseded() {
 
 /// openzfs#4050, openzfs#4809
 #[test]
-fn a_discard_is_a_change_and_a_long_one_is_not_read() {
+fn incremental_backup_records_discards_without_reading_long_discarded_ranges() {
     let mut site = Site::small();
     site.volume.write((0..1000).chain([SECTION]), 0);
     assert_eq!(site.backup().backup.data_bytes, 2 * BLOCK);
@@ -42,7 +42,7 @@ fn a_discard_is_a_change_and_a_long_one_is_not_read() {
 }
 
 #[test]
-fn after_the_newest_backup_is_deleted_the_next_one_compares() {
+fn backup_after_deleting_the_newest_one_finds_changes_by_comparing_contents() {
     let mut site = Site::small();
     site.volume.write([0], 2);
     site.volume.write([CHUNK], 0);
@@ -69,7 +69,7 @@ fn data_removed_by_rollback_does_not_reappear() {
 
 /// velero#3653, velero#8276
 #[test]
-fn another_mover_resumes_at_the_cursor_and_may_repeat_a_finished_backup() {
+fn interrupted_backup_resumes_at_its_cursor_and_rerun_of_finished_one_reads_nothing() {
     for full in [false, true] {
         let mut site = Site::small();
         site.write_all(2);
@@ -86,7 +86,7 @@ fn another_mover_resumes_at_the_cursor_and_may_repeat_a_finished_backup() {
 }
 
 #[test]
-fn a_newer_snapshot_compares_with_the_unfinished_backup() {
+fn backup_of_a_newer_snapshot_reuses_data_of_the_interrupted_backup() {
     let mut site = Site::small();
     site.write_all(2);
     let request = site.request();
@@ -99,7 +99,7 @@ fn a_newer_snapshot_compares_with_the_unfinished_backup() {
 
 /// velero#9061
 #[test]
-fn a_schedule_drops_only_its_own_backups_and_only_for_a_complete_one() {
+fn retention_drops_only_scheduled_backups_and_only_after_a_complete_backup() {
     let mut site = Site::small();
     let request = site.scheduled(1);
     site.run(&request).unwrap();
@@ -119,7 +119,7 @@ fn a_schedule_drops_only_its_own_backups_and_only_for_a_complete_one() {
 }
 
 #[test]
-fn retries_of_an_incomplete_set_push_no_older_backup_out() {
+fn retries_of_an_incomplete_backup_set_do_not_evict_older_backups() {
     let mut site = Site::new(1);
     for number in 1..=6 {
         let mut request = site.scheduled(3);
@@ -171,7 +171,7 @@ fn days_in(catalog: &Catalog) -> Vec<u16> {
 }
 
 #[test]
-fn each_week_keeps_a_complete_set_although_one_disk_fails_on_a_sunday() {
+fn weekly_retention_keeps_a_complete_set_when_one_disks_backup_fails() {
     let mut retention = Retention {
         keep: 2,
         ..Retention::default()
@@ -191,7 +191,7 @@ fn each_week_keeps_a_complete_set_although_one_disk_fails_on_a_sunday() {
 }
 
 #[test]
-fn a_disk_that_always_fails_does_not_fill_the_catalog_of_the_others() {
+fn catalog_stays_bounded_when_one_disk_of_a_backup_set_always_fails() {
     let retention = Retention {
         keep: 600,
         ..Retention::default()
@@ -206,7 +206,7 @@ fn a_disk_that_always_fails_does_not_fill_the_catalog_of_the_others() {
 }
 
 #[test]
-fn the_last_complete_set_of_a_group_stays() {
+fn retention_keeps_the_last_complete_backup_set_of_a_group() {
     let mut site = Site::new(1);
     let mut complete = None;
     let mut round = |number: u8, volumes: &[u64]| {
@@ -248,7 +248,7 @@ fn the_last_complete_set_of_a_group_stays() {
 
 /// zrepl#627
 #[test]
-fn after_a_take_over_the_first_backup_is_an_increment_and_the_old_owner_stops() {
+fn takeover_refuses_the_old_owner_and_keeps_the_next_backup_incremental() {
     let mut site = Site::small();
     let restored = site.volume.clone();
     let base = site.catalog().backups.remove(0);
@@ -283,7 +283,7 @@ fn after_a_take_over_the_first_backup_is_an_increment_and_the_old_owner_stops() 
 }
 
 #[test]
-fn a_bad_request_begins_no_run() {
+fn invalid_request_is_refused_before_a_backup_run_starts() {
     let mut site = Site::small();
     let fill = |catalog: &mut Catalog| {
         catalog.backups.resize(BACKUPS_MAX, catalog.backups[0].clone());
@@ -310,7 +310,7 @@ fn a_bad_request_begins_no_run() {
 }
 
 #[test]
-fn a_name_that_two_series_have_is_refused_with_both() {
+fn ambiguous_series_name_is_refused_and_the_error_lists_both_series() {
     let mut site = Site::small();
     let request = BackupRequest {
         series: SeriesId::default().into(),

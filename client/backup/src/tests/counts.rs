@@ -27,7 +27,7 @@ fn peak(what: &str, job: impl FnOnce()) -> u64 {
 
 /// longhorn#7352, longhorn#9817
 #[test]
-fn three_hundred_backups_of_one_percent_each_cost_little() {
+fn three_hundred_small_incrementals_keep_upload_and_restore_overhead_bounded() {
     if !cairn_testkit::runs_long_tests() {
         return;
     }
@@ -186,7 +186,7 @@ fn a_backup_of_a_full_and_fragmented_tebibyte_to_a_slow_store_has_bounded_memory
 }
 
 #[test]
-fn an_increment_of_the_largest_volume_takes_ten_requests_beyond_its_pack() {
+fn incremental_backup_of_the_largest_volume_needs_ten_non_pack_requests() {
     let mut site = Site::new(256 * TIB_BLOCKS);
     site.store.tuning.commit_interval = Duration::MAX;
     site.volume

@@ -122,7 +122,7 @@ fn damage_before_cursor_of_unfinished_backup_is_rewritten() {
 }
 
 #[test]
-fn a_backup_that_resumes_in_a_section_without_a_map_takes_the_unchanged_blocks_too() {
+fn resumed_backup_includes_unchanged_blocks_if_the_previous_map_is_lost() {
     let mut site = Site::small();
     site.set(&site.objects(".map")[0], None);
     site.volume.write([0], 2);
@@ -133,7 +133,7 @@ fn a_backup_that_resumes_in_a_section_without_a_map_takes_the_unchanged_blocks_t
 }
 
 #[test]
-fn after_more_damage_than_a_catalog_names_one_backup_shares_nothing() {
+fn overflow_of_the_catalogs_damage_list_forces_one_full_backup() {
     let mut site = Site::small();
     site.volume.write(0..DAMAGED_OBJECTS_MAX as u64 + 9, 2);
     site.backup();
@@ -146,7 +146,7 @@ fn after_more_damage_than_a_catalog_names_one_backup_shares_nothing() {
 }
 
 #[test]
-fn an_unreadable_block_is_lost_and_is_read_again_by_the_next_backup() {
+fn unreadable_block_is_recorded_as_lost_and_reread_by_the_next_backup() {
     let mut site = Site::new(100);
     site.volume.write(0..100, 1);
     site.volume.unreadable.insert(10);
@@ -174,7 +174,7 @@ fn an_unreadable_block_is_lost_and_is_read_again_by_the_next_backup() {
 }
 
 #[test]
-fn renewal_keeps_the_stored_block_if_the_cluster_has_lost_it() {
+fn repacking_keeps_the_stored_block_if_the_source_block_is_unreadable() {
     let mut site = Site::new(100);
     site.volume.write(0..100, 1);
     site.backup();
@@ -231,7 +231,7 @@ fn unreadable_store_is_not_marked_damaged() {
 }
 
 #[test]
-fn a_clean_verification_withdraws_only_the_damage_that_it_has_checked() {
+fn clean_verification_clears_only_damage_recorded_before_it_started() {
     let site = Site::small();
     let record = |name: &str| {
         let sound = site.bytes(name);

@@ -51,7 +51,7 @@ fn age_never_deletes_the_newest_good_backup() {
 }
 
 #[test]
-fn a_backup_that_a_wrong_clock_has_stamped_does_not_displace_a_newer_one() {
+fn expiry_keeps_the_latest_backup_even_if_the_clock_went_backwards() {
     let mut site = Site::small();
     site.back_up_on(5);
     site.back_up_on(3);

@@ -10,7 +10,7 @@ fn image(site: &Site, name: &str) -> BackupImage {
 }
 
 #[test]
-fn each_block_of_an_increment_is_read_with_one_request_for_its_frame() {
+fn each_block_of_an_incremental_backup_is_read_with_one_frame_request() {
     let mut site = Site::new(300);
     site.volume.size -= 512;
     site.volume.write(0..300, Volume::RANDOM);
@@ -31,7 +31,7 @@ fn each_block_of_an_increment_is_read_with_one_request_for_its_frame() {
 }
 
 #[test]
-fn damage_affects_only_its_blocks_and_a_missing_backup_is_an_outage() {
+fn damaged_pack_fails_only_its_blocks_and_missing_manifest_fails_the_read() {
     let mut site = Site::new(100);
     site.volume.write(0..100, Volume::RANDOM);
     site.volume.unreadable.insert(99);

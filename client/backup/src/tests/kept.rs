@@ -40,7 +40,7 @@ fn load(site: &Site, root: &Path, path: &Path) {
 }
 
 #[test]
-fn a_store_of_format_3_is_restored_and_continued() {
+fn format_3_store_can_be_restored_and_accepts_new_backups() {
     let mut site = story();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept/format-3");
     if !root.exists() && std::env::var_os("CAIRN_REWRITE").is_some() {

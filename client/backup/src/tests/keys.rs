@@ -25,7 +25,7 @@ fn forge(site: &Site) {
 }
 
 #[test]
-fn either_copy_opens_the_store_and_replaces_the_other() {
+fn either_key_copy_opens_the_store_and_repairs_the_other_copy() {
     for name in Site::small().objects("keys/") {
         for how in ["missing", "changed", "unreadable"] {
             let mut site = Site::small();
@@ -46,7 +46,7 @@ fn either_copy_opens_the_store_and_replaces_the_other() {
 
 /// pgbackrest#1853
 #[test]
-fn open_handle_restores_all_objects_written_by_init() {
+fn repair_recreates_deleted_keys_and_marker_from_an_open_store_handle() {
     let site = Site::small();
     delete_all(&site, "keys/");
     delete_all(&site, "cairn-store");
@@ -56,7 +56,7 @@ fn open_handle_restores_all_objects_written_by_init() {
 }
 
 #[test]
-fn the_spare_key_replaces_the_marker_only_beside_its_own_backups() {
+fn repair_rewrites_the_store_marker_only_with_a_key_matching_existing_backups() {
     let site = Site::small();
     let marker = site.bytes("cairn-store");
     site.set("cairn-store", Some(b"{".to_vec()));

@@ -33,7 +33,7 @@ fn a_backup_that_does_not_fit_removes_what_it_has_written() {
 }
 
 #[test]
-fn at_100_percent_a_deletion_uses_the_reserve_and_a_backup_does_not() {
+fn full_store_lets_deletions_but_not_backups_use_the_reserved_space() {
     let mut site = Site::small();
     finish(site.store.fill_reserve()).unwrap();
     site.leave_free(0);
@@ -56,7 +56,7 @@ fn a_sweep_without_a_grace_period_writes_nothing() {
 }
 
 #[test]
-fn objects_of_dead_run_are_deleted_immediately_and_checkpoint_on_request() {
+fn abandoning_a_run_deletes_its_garbage_and_drops_its_checkpoint_only_on_request() {
     let mut site = Site::small();
     let before = site.stored_bytes();
     site.write_all(2);
@@ -88,7 +88,7 @@ fn a_backup_whose_catalog_is_lost_keeps_its_grace_period() {
 }
 
 #[test]
-fn a_failed_first_backup_is_removed_unless_it_could_be_a_backup_whose_log_was_lost() {
+fn abandoned_first_backup_is_deleted_only_if_it_has_no_manifest() {
     let mut site = Site::new(8);
     site.volume.write([0, 1], 1);
     let request = site.request();
@@ -123,7 +123,7 @@ fn backup_paused_at_each_step_is_safe_while_its_run_is_abandoned() {
 }
 
 #[test]
-fn a_measurement_continues_from_the_previous_one() {
+fn incremental_size_measurement_matches_the_stored_bytes() {
     let mut site = Site::small();
     let mut size = SeriesSize::default();
     for content in 2..5 {

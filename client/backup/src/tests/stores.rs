@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn init_writes_nothing_beside_other_objects() {
+fn init_refuses_a_non_empty_location_and_writes_nothing() {
     let site = Site::small();
     let init = || finish(Store::init(site.memory.clone(), SeededHost::new(2), &kek(), "backup"));
     site.reset_counts();
@@ -46,7 +46,7 @@ fn empty_response_is_not_taken_for_empty_store() {
 }
 
 #[test]
-fn stale_log_blocks_everything_but_full_backup() {
+fn stale_store_log_refuses_incremental_backup_and_sweep_but_allows_full_backup() {
     let mut site = Site::small();
     site.backup();
     site.objects("/log/0000000002")
@@ -91,7 +91,7 @@ fn newer_store_format_is_reported() {
 }
 
 #[test]
-fn store_below_the_baseline_is_refused_and_not_repaired() {
+fn store_older_than_the_oldest_supported_format_is_refused_and_not_repaired() {
     let site = Site::small();
     let marker = format!(r#"{{"format":1,"id":"{}"}}"#, site.store.id());
     site.set("cairn-store", Some(marker.into_bytes()));
@@ -140,7 +140,7 @@ fn concurrent_rekeys_leave_a_valid_key() {
 
 /// longhorn#3505, longhorn#13234
 #[test]
-fn a_store_has_no_plaintext_and_knows_whether_the_volume_was_encrypted() {
+fn store_contains_no_plaintext_and_records_whether_the_volume_was_encrypted() {
     let mut site = Site::new(1);
     site.volume.write([0], Volume::RANDOM);
     let mut request = site.request();

@@ -39,7 +39,7 @@ fn sweep_paused_at_each_step_is_safe_while_backup_rewrites_same_data() {
 }
 
 #[test]
-fn a_late_deletion_frees_nothing_that_a_higher_run_needs() {
+fn superseded_deletion_frees_no_data_that_a_newer_backup_needs() {
     let mut site = Site::small();
     let request = site.request();
     let names = ["b1".to_string()];

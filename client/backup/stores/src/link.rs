@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn packs_cross_two_megabit_link_and_only_first_is_retried() {
+    fn only_the_first_pack_upload_is_retried_on_a_two_megabit_link() {
         let link = Link::new(None);
         let slow = 250_000;
         let fast = 1 << 30;
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn small_requests_overtake_packs_and_still_count() {
+    fn small_requests_overtake_packs_but_count_against_the_bandwidth_limit() {
         let link = Link::new(Some(SMALL_TRANSFER_BYTES));
         let start = Instant::now();
         let turn = |units| (link.reserve(units * SMALL_TRANSFER_BYTES, start).unwrap() - start).as_secs();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_take_turns_and_idle_time_is_no_credit() {
+    fn bandwidth_limit_queues_requests_and_idle_time_allows_no_burst() {
         let link = Link::new(Some(1 << 20));
         let start = Instant::now();
         let turn = |now_s| (link.reserve(PACK, start + Duration::from_secs(now_s)).unwrap() - start).as_secs();

@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn several_volumes_share_a_snapshot_command_but_not_a_deletion() {
+    fn multi_volume_selection_runs_one_snapshot_command_but_one_delete_per_volume() {
         assert_eq!(
             commands("what=snapshot&on=b&on=a&on=b&snapshot=s").unwrap(),
             ["snapshot create a@s b@s"]
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn an_action_that_skips_the_prompt_of_its_command_has_its_own() {
+    fn actions_that_pass_the_yes_flag_are_marked_dangerous_and_have_a_preview() {
         for action in all().filter(|it| it.command.contains("--yes")) {
             assert!(
                 action.danger == Danger::High && action.preview != Preview::None,

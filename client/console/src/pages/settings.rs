@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_setting_is_explained_and_its_value_is_a_choice() {
+    fn each_setting_has_help_text_and_its_default_is_among_its_choices() {
         for (name, value) in Settings::default().values() {
             assert_ne!(setting_help(name), "", "{name}");
             assert!(

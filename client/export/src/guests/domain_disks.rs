@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_has_only_its_disks_on_this_export() {
+    fn domain_listing_includes_only_disks_served_by_this_export() {
         let reply = "domain\t7\t64\nvhost\t/c/vhost/shop+a:1.sock\nvhost\t/other/vhost/b.sock\n\
                      nbd\t/c/nbd.sock\tc@monday:1\nnbd\t/other/nbd.sock\td\nnbd\t/c/nbd.sock\t\n\
                      domain\t8\t64\nvhost\t/c/vhost/e.sock\nend\n";
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_ignores_a_listing_that_began_before_it() {
+    fn domain_check_ignores_a_listing_that_started_before_the_check() {
         let table = Arc::new(DomainTable::default());
         table.state().domains = parsed("domain\t7\t64\nend\n").unwrap();
         table.state().started = 1;

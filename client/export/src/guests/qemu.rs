@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_judged_by_its_real_user_and_its_groups() {
+    fn process_access_is_decided_by_real_uid_and_group_membership() {
         let status = "Name:\tqemu\nUid:\t64\t0\t0\t0\nGid:\t65\t65\t65\t65\nGroups:\t7 104\n";
         assert!(is_trusted(status, 64) && !is_trusted(status, 9) && !is_trusted("", 9));
         let may = |mode, group| {

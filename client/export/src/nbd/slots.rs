@@ -110,7 +110,7 @@ mod tests {
     use crate::limits::NBD_CONNECTIONS_DEFAULT;
 
     #[test]
-    fn one_user_runs_a_thousand_vms_and_leaves_room_for_others() {
+    fn one_user_can_connect_a_thousand_vms_without_exhausting_slots_of_others() {
         let mut places = ConnectionSlots::default();
         let mut open = |user, process, volume: u32, layer: Option<u32>| {
             let key = places.acquire(NBD_CONNECTIONS_DEFAULT, Client::User(user), Some(process))?;

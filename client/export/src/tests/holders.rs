@@ -7,7 +7,7 @@ fn probes(world: &World) -> usize {
 }
 
 #[test]
-fn only_hypervisor_reads_before_guest_start_may_avoid_attaching() {
+fn only_a_connections_first_two_reads_at_offset_zero_skip_attaching_the_volume() {
     let world = World::start();
     let mut probing = world.client();
     probing.read_at(0, 2048);
@@ -30,7 +30,7 @@ fn only_hypervisor_reads_before_guest_start_may_avoid_attaching() {
 }
 
 #[test]
-fn all_requests_to_read_only_export_may_avoid_attaching() {
+fn reads_of_a_read_only_export_need_not_attach_the_volume() {
     let world = World::with(ExportConfig {
         read_only: true,
         ..ExportConfig::default()

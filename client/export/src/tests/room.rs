@@ -43,7 +43,7 @@ fn a_deep_queue_does_not_starve_another_client_of_the_volume() {
 }
 
 #[test]
-fn client_disconnecting_mid_request_leaves_no_trace() {
+fn client_disconnecting_mid_request_does_not_affect_the_next_connection() {
     let world = World::start();
     world.change(|shared| shared.hold = true);
     let mut gone = world.client();

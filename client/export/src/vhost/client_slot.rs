@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_detach_is_one_clean_disconnect_before_or_after_the_end_of_the_connection() {
+    fn absent_guest_is_reported_once_in_either_order_of_detach_and_disconnect() {
         let absent = Some((VolumeId(1), GuestName::of_id("a")));
         for is_detached_first in [false, true] {
             let seat = ClientSlot::default();

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_signal_arrives_and_a_full_counter_is_refused() {
+    fn eventfd_counts_every_signal_and_a_saturated_eventfd_is_refused() {
         let file = check(eventfd(0, EventfdFlags::CLOEXEC).unwrap()).unwrap();
         let mut count = [0; 8];
         (0..10_000).for_each(|_| signal(&file).unwrap());

@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trailer_fits_only_its_export_and_only_if_it_is_intact() {
+    fn trailer_decodes_only_if_intact_and_written_for_the_same_export() {
         let key = key_of("snapshot", Format::Raw, &Layout::full(1 << 20));
         let position = Position {
             offset: u64::MAX,

@@ -312,7 +312,7 @@ impl World {
 }
 
 #[test]
-fn meta_response_from_before_read_completed_does_not_confirm_it() {
+fn probe_read_is_not_confirmed_by_a_meta_response_older_than_the_read() {
     let mut world = World::new();
     let is_question = |what: &Travelling| matches!(what, Travelling::Question);
     let is_told = |what: &Travelling| matches!(what, Travelling::Told(_));
@@ -336,7 +336,7 @@ fn meta_response_from_before_read_completed_does_not_confirm_it() {
 }
 
 #[test]
-fn responses_after_read_completion_do_not_invalidate_it() {
+fn late_replica_response_does_not_invalidate_a_completed_probe_read() {
     let mut world = World::new();
     world.read();
     world.deliver(|what| !matches!(what, Travelling::Request(..)));
@@ -398,7 +398,7 @@ fn probe_of_a_damaged_block_waits_until_the_ejected_device_is_admitted_or_a_memb
 }
 
 #[test]
-fn probe_of_a_damaged_block_fails_when_the_ejected_device_is_dropped_or_the_time_is_over() {
+fn probe_of_a_damaged_block_fails_on_timeout_or_when_the_ejected_device_is_dropped() {
     for is_dropped in [true, false] {
         let mut world = with_read_of_damaged_block();
         if is_dropped {

@@ -261,7 +261,7 @@ fn snapshot_read_skips_unresponsive_or_refusing_members_and_waits_if_all_are() {
 }
 
 #[test]
-fn only_a_needed_block_that_all_members_have_damaged_fails_a_read() {
+fn read_fails_only_if_a_needed_block_is_damaged_on_all_replicas() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     bench.put(GOLDEN, 2, DAMAGED);
     bench.put(GOLDEN, 4, DAMAGED);
@@ -309,7 +309,7 @@ fn snapshot_read_of_a_damaged_block_fails_if_the_ejected_device_stays_away() {
 }
 
 #[test]
-fn a_clone_shows_its_writes_over_its_origins_and_needs_meta_only_at_first() {
+fn clone_overlays_its_writes_on_its_origins_and_keeps_working_without_meta() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     bench.write(9, 5 * BLOCK);
     bench.meta_down = true;
@@ -341,7 +341,7 @@ fn a_clone_shows_its_writes_over_its_origins_and_needs_meta_only_at_first() {
 }
 
 #[test]
-fn maps_and_the_cache_save_reads_but_not_the_confirmation_of_the_holder() {
+fn cached_clone_reads_need_fewer_requests_but_still_detect_fencing() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     bench.write(1, 200 * BLOCK);
     bench.shown(0, 1).unwrap();
@@ -360,7 +360,7 @@ fn maps_and_the_cache_save_reads_but_not_the_confirmation_of_the_holder() {
 }
 
 #[test]
-fn the_cache_fetches_only_what_is_missing_and_joins_it_with_what_it_has() {
+fn origin_cache_fetches_only_missing_blocks_and_merges_them_with_cached_ones() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     (100..120).for_each(|block| bench.put(GOLDEN, block, block as u8));
     bench.write(1, 200 * BLOCK);
@@ -391,7 +391,7 @@ fn cached_holes_do_not_outlive_origin() {
 }
 
 #[test]
-fn cached_holes_do_not_outlive_origin_whose_removal_recovery_forgot() {
+fn cached_holes_are_dropped_when_an_origin_is_reported_gone_after_recovery() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     assert_eq!(bench.shown(0, 1).unwrap(), [1]);
     bench.put(MIDDLE, 0, 21);
@@ -401,7 +401,7 @@ fn cached_holes_do_not_outlive_origin_whose_removal_recovery_forgot() {
 }
 
 #[test]
-fn a_clone_reads_what_flatten_has_copied_when_its_origin_is_gone() {
+fn clone_reads_flattened_blocks_after_its_origin_is_gone() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     // The first read fills the clone's map, which shows block 1 as unwritten.
     assert_eq!(bench.shown(0, 1).unwrap(), [1]);
@@ -423,7 +423,7 @@ fn a_block_that_flatten_has_copied_is_not_read_from_the_backup() {
 }
 
 #[test]
-fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
+fn clone_read_waits_for_an_origin_that_is_missing_after_recovery() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing(ByteSize(1 << 20)));
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
@@ -452,13 +452,13 @@ fn a_read_that_waits_for_an_origin_fails_when_that_origin_is_gone() {
 }
 
 #[test]
-fn a_snapshot_that_a_recovery_has_lost_is_not_replaced_by_the_next_one_of_its_view() {
+fn read_of_a_snapshot_lost_in_recovery_fails_instead_of_using_a_newer_snapshot() {
     let mut bench = Bench::of_kind(DiskKind::Snapshot(Layer(0), Version::from_bits(99)));
     assert!(matches!(bench.shown(0, 1), Err(VolumeError::Gone(_))));
 }
 
 #[test]
-fn blocks_beyond_the_size_of_a_lost_origin_do_not_need_it() {
+fn blocks_beyond_the_size_of_a_lost_origin_read_as_zeroes() {
     for end in [ChainEnd::Missing, ChainEnd::Gone] {
         let mut bench = Bench::of_kind(DiskKind::Clone);
         (bench.chain, bench.end) = (Vec::new(), end(ByteSize(BLOCK_BYTES as u64)));
@@ -467,7 +467,7 @@ fn blocks_beyond_the_size_of_a_lost_origin_do_not_need_it() {
 }
 
 #[test]
-fn a_running_clone_gets_the_key_that_its_origin_has_got_since() {
+fn open_clone_picks_up_an_origin_key_that_becomes_available_later() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     bench.encryption = locked();
     assert_eq!(bench.shown(100, 1).unwrap(), [0]);
@@ -479,7 +479,7 @@ fn a_running_clone_gets_the_key_that_its_origin_has_got_since() {
 }
 
 #[test]
-fn a_write_that_waited_for_the_attachment_stays_within_the_size_after_a_rollback() {
+fn write_queued_during_attach_is_rejected_beyond_the_rolled_back_size() {
     for mut bench in [Bench::new(), Bench::of_kind(DiskKind::Clone)] {
         (bench.lineage.views.extent_bytes, bench.metadata.size) = (description().size.0, ORIGIN_SIZE);
         bench.write(1, ORIGIN_SIZE.0);

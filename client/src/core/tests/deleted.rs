@@ -11,7 +11,7 @@ impl Bench {
 }
 
 #[test]
-fn the_holder_of_a_deleted_volume_gets_errors_and_neither_zeroes_nor_acknowledgements() {
+fn reads_and_writes_of_a_deleted_volume_fail_with_gone() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.unknown = true;

@@ -22,7 +22,7 @@ impl Bench {
 }
 
 #[test]
-fn a_write_beyond_the_capability_waits_for_a_larger_one() {
+fn write_beyond_the_capabilitys_size_limit_waits_for_a_new_capability() {
     let mut bench = Bench::new();
     bench.chunks = 16;
     bench.write(1, 0);
@@ -40,7 +40,7 @@ fn a_write_beyond_the_capability_waits_for_a_larger_one() {
 }
 
 #[test]
-fn a_scan_into_a_growth_needs_no_metadata_server() {
+fn sequential_reads_of_a_newly_grown_range_need_no_metadata_server() {
     let mut bench = Bench::attached();
     bench.meta_down = true;
     let size = ByteSize(4 << 30);
@@ -82,7 +82,7 @@ fn old_key_keeps_working_for_new_connections_without_meta() {
 }
 
 #[test]
-fn an_attachment_that_gets_no_new_capability_ends() {
+fn key_rotation_ends_the_attachment_of_a_superseded_or_deleted_volume() {
     let mut superseded = Bench::attached();
     let mut deleted = Bench::attached();
     (superseded.generation, deleted.unknown) = (2, true);

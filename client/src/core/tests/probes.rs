@@ -47,7 +47,7 @@ impl Bench {
 }
 
 #[test]
-fn probe_leaves_volume_to_its_holder_and_write_takes_it_over() {
+fn probe_read_does_not_take_over_the_volume_but_a_write_does() {
     let mut bench = Bench::held_by_another();
     bench.probe(1, 0);
     bench.assert_read(1, 1);
@@ -88,7 +88,7 @@ fn probe_of_detached_volume_attaches_it() {
 }
 
 #[test]
-fn client_attaching_right_after_a_probe_found_no_holder_keeps_volume() {
+fn probe_does_not_take_over_from_a_client_that_attaches_concurrently() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.tell(Event::CloseVolume { volume: V });
@@ -110,7 +110,7 @@ fn client_attaching_right_after_a_probe_found_no_holder_keeps_volume() {
 }
 
 #[test]
-fn probe_continues_after_another_client_takes_volume_attached_for_probing() {
+fn takeover_fences_probe_reads_only_if_the_client_has_written() {
     let mut bench = Bench::new();
     bench.probe(1, 0);
     bench.assert_read(1, 0);
@@ -129,7 +129,7 @@ fn probe_continues_after_another_client_takes_volume_attached_for_probing() {
 }
 
 #[test]
-fn a_read_only_device_reads_on_when_the_writer_of_its_export_loses_the_volume() {
+fn read_only_device_keeps_reading_after_another_client_takes_over_the_volume() {
     let mut bench = Bench::new();
     let session = SessionId(1);
     bench.write(1, 0);
@@ -175,7 +175,7 @@ fn probe_waits_for_offline_members_without_taking_over() {
 }
 
 #[test]
-fn operation_that_attaches_also_serves_earlier_probes() {
+fn pending_probe_completes_when_a_write_attaches_the_volume() {
     let mut bench = Bench::held_by_another();
     bench.nodes.values_mut().for_each(|node| node.mute = true);
     bench.probe(1, 0);
@@ -242,7 +242,7 @@ fn volume_whose_holder_died_before_creating_replicas_reads_as_zeroes() {
 }
 
 #[test]
-fn a_probe_reads_as_many_members_as_the_present_write_quorum_needs() {
+fn probe_read_quorum_follows_the_current_write_quorum() {
     use cairn_proto::planted::{BUILT_IN, Planted};
 
     for planted in [Planted::Nothing, Planted::ProbeKeepsQuorum] {
@@ -276,7 +276,7 @@ fn a_probe_reads_as_many_members_as_the_present_write_quorum_needs() {
 }
 
 #[test]
-fn probe_counts_a_response_in_doubt_only_with_those_of_all_members() {
+fn probe_waits_for_all_replicas_if_one_may_have_lost_writes() {
     use cairn_proto::planted::{BUILT_IN, Planted};
 
     for planted in [Planted::Nothing, Planted::ProbeIgnoresDoubt] {

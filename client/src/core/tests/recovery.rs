@@ -151,7 +151,7 @@ fn responses_count_only_from_members_that_have_the_configuration() {
 }
 
 #[test]
-fn write_after_a_change_of_the_record_waits_until_a_quorum_has_the_descriptor() {
+fn write_after_a_metadata_change_waits_until_a_quorum_has_the_new_descriptor() {
     let mut bench = Bench::with_bug(Planted::Nothing);
     (bench.metadata.revision, bench.meta_down) = (2, true);
     bench.tell(Event::Revised { volume: V });
@@ -188,7 +188,7 @@ fn write_to_grown_range_waits_until_quorum_has_new_size() {
 }
 
 #[test]
-fn write_beyond_a_lost_resize_waits_for_the_metadata_until_the_resize_is_repeated() {
+fn write_to_a_range_whose_resize_was_lost_waits_until_the_resize_is_repeated() {
     let mut bench = Bench::with_bug(Planted::Nothing);
     let size = ByteSize((1 << 30) + 4096);
     bench.tell(Event::Grown { volume: V, size });
@@ -201,7 +201,7 @@ fn write_beyond_a_lost_resize_waits_for_the_metadata_until_the_resize_is_repeate
 }
 
 #[test]
-fn a_new_group_is_written_in_the_same_attachment_once_an_older_group_has_the_new_size() {
+fn write_to_a_new_group_waits_until_an_existing_group_has_the_new_size() {
     for (planted, is_early) in [(Planted::Nothing, false), (Planted::NewGroupUnannounced, BUILT_IN)] {
         let mut bench = Bench::with_bug(planted);
         let in_sync = Vec::from_iter((4..=6).map(device));
@@ -228,7 +228,7 @@ fn a_new_group_is_written_in_the_same_attachment_once_an_older_group_has_the_new
 }
 
 #[test]
-fn a_holder_names_only_a_revision_that_all_members_have() {
+fn detach_reports_a_revision_only_if_all_replicas_have_it() {
     for (refused, expected) in [("", 2), ("Describe", 0)] {
         let mut bench = Bench::with_bug(Planted::Nothing);
         bench.refuse_on(&[3], refused);
@@ -242,7 +242,7 @@ fn a_holder_names_only_a_revision_that_all_members_have() {
 }
 
 #[test]
-fn a_holder_reports_once_and_keeps_its_generation() {
+fn holder_reports_once_during_metadata_recovery_and_keeps_its_generation() {
     let mut bench = Bench::with_bug(Planted::Nothing);
     bench.begin_recovery();
     assert_eq!(bench.sent["Incarnation"], 3);
@@ -295,7 +295,7 @@ fn changed_members_after_recovery_cause_reattach_without_error() {
 }
 
 #[test]
-fn only_the_new_servers_can_fence_a_holder_that_knows_of_them() {
+fn holder_aware_of_a_recovery_is_fenced_only_by_the_new_metadata_servers() {
     let mut bench = Bench::with_bug(Planted::Nothing);
     bench.generation = 2;
     bench.show_recovery();
@@ -307,7 +307,7 @@ fn only_the_new_servers_can_fence_a_holder_that_knows_of_them() {
 }
 
 #[test]
-fn an_attachment_waits_for_servers_that_recover_or_lack_the_key() {
+fn attach_waits_while_metadata_servers_are_recovering_or_lack_the_key() {
     for error in [MetaError::Recovering, MetaError::UnknownKey] {
         let mut bench = Bench::new();
         bench.metadata.error = Some(error(String::new()));
@@ -320,7 +320,7 @@ fn an_attachment_waits_for_servers_that_recover_or_lack_the_key() {
 }
 
 #[test]
-fn a_grant_of_replaced_servers_ends_if_the_recovered_holder_has_a_lower_generation() {
+fn pre_recovery_attachment_ends_even_if_the_recovered_holder_has_a_lower_generation() {
     let mut bench = Bench::new();
     bench.generation = 7;
     bench.write(1, 0);
@@ -332,7 +332,7 @@ fn a_grant_of_replaced_servers_ends_if_the_recovered_holder_has_a_lower_generati
 }
 
 #[test]
-fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name() {
+fn new_guest_on_an_attached_volume_writes_only_after_devices_record_its_name() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     let tell = |bench: &mut Bench, event| {

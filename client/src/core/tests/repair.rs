@@ -52,7 +52,7 @@ fn holder_reports_healthy_volume_every_ten_seconds_and_degraded_every_two() {
 }
 
 #[test]
-fn a_digest_stands_for_a_healthy_volume_only_while_meta_confirms_it() {
+fn digest_replaces_full_health_reports_only_while_meta_confirms_it() {
     let mut bench = Bench::new();
     bench.write(1, 0);
     for failure in [Some(1), None] {

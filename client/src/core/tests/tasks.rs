@@ -34,7 +34,7 @@ impl Bench {
 }
 
 #[test]
-fn holder_without_response_after_ready_queries_meta_and_updates_devices() {
+fn holder_missing_the_snapshot_outcome_queries_meta_and_updates_devices() {
     for (seconds, told) in [(1, None), (11, Some(TableRevision(1)))] {
         let mut bench = Bench::new();
         bench.write(1, 0);
@@ -54,7 +54,7 @@ fn holder_without_response_after_ready_queries_meta_and_updates_devices() {
 }
 
 #[test]
-fn a_repair_worker_stays_until_the_devices_have_the_table_or_a_rollback_waits() {
+fn repair_worker_stays_until_devices_have_the_snapshot_table_or_a_rollback_is_pending() {
     for settles in [false, true] {
         let mut bench = Bench::new();
         bench.commit(Version::end_of(Generation::NONE));
@@ -75,7 +75,7 @@ fn a_repair_worker_stays_until_the_devices_have_the_table_or_a_rollback_waits() 
 }
 
 #[test]
-fn a_volume_that_was_rolled_back_while_it_was_open_has_its_former_size() {
+fn open_volume_rejects_writes_beyond_its_rolled_back_size() {
     let mut bench = Bench::new();
     (bench.metadata.size, bench.lineage.views.extent_bytes) = (ByteSize(1 << 20), 1 << 30);
     bench.write(1, 0);

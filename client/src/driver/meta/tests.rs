@@ -221,7 +221,7 @@ fn transient_errors_map_to_unreachable_and_permanent_to_refused() {
 }
 
 #[test]
-fn nothing_is_written_with_a_key_that_a_recovery_has_lost() {
+fn key_check_fails_if_recovery_lost_the_wrapped_volume_key() {
     let mut volume = volume();
     assert_eq!(recovery::check_key(&volume), Ok(()));
     volume.key = Some(Default::default());

@@ -60,7 +60,7 @@ fn channel_without_credit_blocks_and_closes_independently() {
 }
 
 #[test]
-fn a_session_gets_its_own_connection_if_the_node_does_not_share_or_the_first_session_gives_up() {
+fn session_opens_its_own_connection_if_sharing_is_unsupported_or_first_session_closes() {
     for gives_up in [false, true] {
         let (world, node, mut stream) = pair();
         match gives_up {
@@ -73,7 +73,7 @@ fn a_session_gets_its_own_connection_if_the_node_does_not_share_or_the_first_ses
 }
 
 #[test]
-fn a_connection_that_confirms_no_channel_gets_no_new_ones() {
+fn connection_with_an_unconfirmed_channel_is_not_reused_for_new_channels() {
     let (world, node, mut stream) = pair();
     say(&mut stream, 0, Message::Credit(Credit { bytes: 0 }));
     world.wait_for_event("connected 1");

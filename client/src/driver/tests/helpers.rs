@@ -50,7 +50,7 @@ fn long_and_short_frames_keep_their_order_in_both_directions() {
 }
 
 #[test]
-fn nodes_that_stop_reading_or_sending_hold_no_helper() {
+fn stalled_nodes_do_not_block_helper_threads() {
     let world = start();
     let last = HELPERS_MAX as u64;
     let mut streams: Vec<_> = (0..=last).map(|conn| connect(&world, conn)).collect();
@@ -67,7 +67,7 @@ fn nodes_that_stop_reading_or_sending_hold_no_helper() {
 }
 
 #[test]
-fn a_connection_that_closes_amid_long_frames_ends_and_disturbs_no_later_one() {
+fn closing_a_connection_during_long_frames_does_not_affect_later_connections() {
     let world = start();
     for conn in 0..8 {
         let mut stream = connect(&world, conn);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_library_reads_what_it_wrote_and_closes() {
+fn library_client_reads_back_its_writes_and_shuts_down_cleanly() {
     let mut world = start();
     let client = library::Client::from(world.running.take().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -43,7 +43,7 @@ fn is_ahead(operation: &Operation) -> bool {
 }
 
 #[test]
-fn sequential_scan_waits_only_for_confirmations_and_wastes_few_reads() {
+fn sequential_scan_is_served_from_read_ahead_but_still_detects_fencing() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     let next = scan(&mut bench, 64);
     let bytes = bench.layer.take_read_ahead_bytes();
@@ -60,7 +60,7 @@ fn sequential_scan_waits_only_for_confirmations_and_wastes_few_reads() {
 }
 
 #[test]
-fn no_read_ahead_for_random_reads_or_beside_another_holder() {
+fn no_read_ahead_for_non_sequential_reads_or_unattached_volumes() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     for read in (0..20).rev() {
         bench.read(read * u64::from(READ), READ);
@@ -153,7 +153,7 @@ fn read_is_issued_directly_when_its_read_ahead_fails() {
 }
 
 #[test]
-fn a_small_read_elsewhere_leaves_a_scan_alone_and_a_pause_ends_it() {
+fn read_ahead_buffers_survive_a_small_unrelated_read_and_expire_when_idle() {
     let mut bench = attached(VolumeLimits::DEFAULT);
     let next = scan(&mut bench, 8);
     bench.read(CHUNK_BYTES, 4096);

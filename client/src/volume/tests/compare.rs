@@ -22,7 +22,7 @@ fn has_won(bench: &mut Bench, op: u64) -> bool {
 }
 
 #[test]
-fn only_the_first_of_two_concurrent_swaps_wins() {
+fn only_the_first_of_two_concurrent_compare_and_writes_succeeds() {
     for (offset, length) in [(512, 512), (4096, 4096)] {
         let mut bench = Bench::new(VolumeLimits::DEFAULT);
         bench.submit(1, swap(offset, length, 0, 1));
@@ -37,7 +37,7 @@ fn only_the_first_of_two_concurrent_swaps_wins() {
 }
 
 #[test]
-fn a_swap_must_lie_within_one_block() {
+fn compare_and_write_must_lie_within_one_block() {
     for request in [swap(3584, 1024, 0, 1), swap(0, 0, 0, 1), swap(SIZE, 512, 0, 1)] {
         let mut bench = Bench::new(VolumeLimits::DEFAULT);
         bench.submit(1, request);
@@ -46,7 +46,7 @@ fn a_swap_must_lie_within_one_block() {
 }
 
 #[test]
-fn a_new_attachment_compares_again_and_recognizes_its_own_write() {
+fn compare_and_write_retried_after_reattach_recognizes_its_own_write() {
     for (found, wins) in [(0, true), (1, true), (2, false)] {
         let mut bench = Bench::new(VolumeLimits::DEFAULT);
         bench.submit(1, swap(0, 512, 0, 1));
@@ -61,7 +61,7 @@ fn a_new_attachment_compares_again_and_recognizes_its_own_write() {
 }
 
 #[test]
-fn a_swap_that_has_waited_for_space_loses_to_an_equal_one_that_passed_it() {
+fn compare_and_write_waiting_for_space_fails_if_an_identical_one_overtakes_it() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     bench.submit(1, swap(0, 512, 0, 1));
     bench.end_some(1);

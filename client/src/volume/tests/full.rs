@@ -88,7 +88,7 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 const REFUSED: Option<Result<(), VolumeError>> = Some(Err(VolumeError::NoSpace));
 
 #[test]
-fn an_unlimited_wait_ends_only_with_its_setting_its_guest_or_its_attachment() {
+fn unlimited_wait_for_space_ends_only_on_policy_change_abandonment_or_close() {
     let mut bench = parked();
     assert_eq!(retry(&mut bench, YEAR, Patience::Unlimited, Room::Exhausted), None);
     assert_eq!(
@@ -104,7 +104,7 @@ fn an_unlimited_wait_ends_only_with_its_setting_its_guest_or_its_attachment() {
 }
 
 #[test]
-fn a_write_that_may_fail_waits_while_room_is_expected_and_briefly_while_that_is_unknown() {
+fn write_waits_while_free_space_is_expected_and_times_out_if_that_is_unknown() {
     let mut bench = parked();
     let mut attempt = |after, room| retry(&mut bench, after, Patience::WhileRoomExpected, room);
     assert_eq!(attempt(SPACE_DOUBT_MAX / 2, Room::Unknown), None);
@@ -114,7 +114,7 @@ fn a_write_that_may_fail_waits_while_room_is_expected_and_briefly_while_that_is_
 }
 
 #[test]
-fn a_write_gets_a_last_attempt_after_room_is_ruled_out() {
+fn waiting_write_is_retried_once_more_when_no_free_space_is_expected() {
     let mut bench = parked();
     bench.blocks.fail = None;
     assert_eq!(

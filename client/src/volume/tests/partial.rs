@@ -48,7 +48,7 @@ fn three_combined() -> Bench {
 }
 
 #[test]
-fn shifted_writes_that_wait_are_combined_up_to_one_message() {
+fn queued_unaligned_writes_are_merged_up_to_the_message_size() {
     const LENGTH: usize = 64 << 10;
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     for op in 0..20 {
@@ -122,7 +122,7 @@ fn a_rollback_to_a_smaller_size_fails_only_the_writes_past_the_end() {
 }
 
 #[test]
-fn sectors_in_order_read_each_block_once() {
+fn sequential_sector_writes_read_each_block_once() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     let reads: usize = (0..80).map(|sector| reads_for_sector(&mut bench, sector * 512)).sum();
     assert_eq!(reads, 10);
@@ -130,7 +130,7 @@ fn sectors_in_order_read_each_block_once() {
 }
 
 #[test]
-fn only_the_last_blocks_are_cached() {
+fn partial_write_cache_keeps_only_the_most_recent_blocks() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     for block in 0..=CACHED_BLOCKS_MAX as u64 {
         reads_for_sector(&mut bench, block * BLOCK);
@@ -140,7 +140,7 @@ fn only_the_last_blocks_are_cached() {
 }
 
 #[test]
-fn a_cached_block_ends_with_another_write_the_attachment_or_a_pause() {
+fn cached_block_is_dropped_on_overwrite_reattach_or_idle_timeout() {
     let endings: [fn(&mut Bench); 5] = [
         |bench| bench.submit(1, write(0, BLOCK_BYTES, 1)),
         |bench| {
@@ -166,7 +166,7 @@ fn a_cached_block_ends_with_another_write_the_attachment_or_a_pause() {
 }
 
 #[test]
-fn a_repeated_write_does_not_restore_blocks_of_the_former_attachment() {
+fn partial_write_retried_after_reattach_does_not_write_back_stale_data() {
     // The write needs only the cached block; that and a read; two reads.
     for (block, length) in [(0, 512), (0, BLOCK_BYTES), (2, BLOCK_BYTES)] {
         let mut bench = Bench::new(VolumeLimits::DEFAULT);
@@ -196,7 +196,7 @@ fn a_refused_write_does_not_appear_through_the_cache() {
 
 proptest! {
     #[test]
-    fn runs_of_writes_among_other_operations_keep_their_order(
+    fn sequential_writes_mixed_with_reads_and_discards_keep_submission_order(
         ops in prop::collection::vec((0u8..12, 0usize..40_000, 1usize..6000, 0usize..8), 1..80),
         order in prop::collection::vec(0usize..16, 1..8),
     ) {

@@ -43,7 +43,7 @@ fn submit_reads(bench: &mut Bench, now: Time, ids: std::ops::Range<u64>, waiver:
 }
 
 #[test]
-fn a_free_waiver_drains_the_queue_and_covers_no_later_operation() {
+fn rate_limit_waiver_releases_queued_operations_but_not_later_ones() {
     let bench = &mut limited();
     assert_eq!(submit_reads(bench, at(0), 0..48, None), 47);
     assert_eq!(submit_reads(bench, at(0), 48..48, Some(Waiver::Free)), 0);
@@ -51,7 +51,7 @@ fn a_free_waiver_drains_the_queue_and_covers_no_later_operation() {
 }
 
 #[test]
-fn operations_on_credit_delay_later_ones() {
+fn operations_admitted_over_the_rate_limit_delay_later_ones() {
     let bench = &mut limited();
     assert_eq!(submit_reads(bench, at(0), 0..48, Some(Waiver::OnCredit)), 0);
     assert_eq!(submit_reads(bench, at(1000), 48..49, None), 1);
@@ -59,7 +59,7 @@ fn operations_on_credit_delay_later_ones() {
 }
 
 #[test]
-fn a_guest_that_keeps_resetting_its_disk_gains_only_the_overdraft() {
+fn repeated_disk_resets_exceed_the_rate_limit_only_by_a_bounded_amount() {
     let bench = &mut limited();
     for round in 0..100 {
         submit_reads(bench, at(round), round * 50..(round + 1) * 50, Some(Waiver::OnCredit));

@@ -107,7 +107,7 @@ impl Export {
 }
 
 #[test]
-fn heavy_volume_is_split_and_limited_only_beside_a_light_one() {
+fn heavy_volume_io_is_split_and_limited_only_while_a_light_volume_is_active() {
     let mut lone = joined(&SharedWindow::default(), Share::default());
     lone.layer.record_round_trip(QUEUED);
     submit_reads(&mut lone, 0..8);
@@ -127,7 +127,7 @@ fn heavy_volume_is_split_and_limited_only_beside_a_light_one() {
 }
 
 #[test]
-fn share_grows_until_light_requests_are_delayed_then_falls_to_minimum() {
+fn window_share_grows_until_light_volume_latency_rises_then_drops_to_minimum() {
     let mut export = Export::new(&[0]);
     export.run(40, Some(TIMELY), TIMELY);
     assert_eq!(bytes_in_flight(&export.loud[0]), 8 * MIB);
@@ -138,7 +138,7 @@ fn share_grows_until_light_requests_are_delayed_then_falls_to_minimum() {
 }
 
 #[test]
-fn a_volume_that_waits_for_its_devices_keeps_its_depth() {
+fn device_bound_volume_keeps_its_queue_depth() {
     let mut export = Export::new(&[0]);
     export.run(80, Some(QUEUED), BOUND_BY_DEVICE);
     assert_eq!(bytes_in_flight(&export.loud[0]), 8 * MIB);
@@ -187,7 +187,7 @@ fn stalled_requests_do_not_block_later_operations() {
 }
 
 #[test]
-fn io_within_floor_passes_window_unsplit() {
+fn io_within_the_guaranteed_iops_is_not_split_by_the_window() {
     // The credit of 20 ms is worth 100 small requests, and a MiB counts as 29.
     let mut bench = beside_quiet(Share {
         floor_iops: 5000,
@@ -198,7 +198,7 @@ fn io_within_floor_passes_window_unsplit() {
 }
 
 #[test]
-fn only_a_job_that_no_guest_can_start_bypasses_the_window() {
+fn only_a_waiver_that_guests_cannot_trigger_bypasses_the_window() {
     let mut bench = beside_quiet(Share::default());
     submit_reads(&mut bench, 0..8);
     assert!(!bench.layer.waive_limits(START, Waiver::OnCredit));
@@ -208,7 +208,7 @@ fn only_a_job_that_no_guest_can_start_bypasses_the_window() {
 }
 
 #[test]
-fn a_reopened_volume_has_its_whole_share() {
+fn reopened_volume_regains_its_full_window_share() {
     let mut bench = beside_quiet(Share::default());
     submit_reads(&mut bench, 0..8);
     bench.layer.close(&VolumeError::Fenced);

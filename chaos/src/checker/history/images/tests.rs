@@ -101,7 +101,7 @@ fn snapshot_with_a_write_must_contain_all_earlier_ones() {
 }
 
 #[test]
-fn a_later_block_may_rule_out_the_instant_that_an_earlier_one_allowed() {
+fn snapshot_whose_blocks_match_no_common_instant_is_a_violation() {
     let mut story = Story::new();
     let (old, _) = (story.write(A, 0), story.write(A, 1));
     let asked = story.history.ask();

@@ -114,7 +114,7 @@ fn delayed_bytes_come_late_in_order_and_complete() {
 }
 
 #[test]
-fn a_bandwidth_is_not_exceeded() {
+fn bandwidth_fault_limits_throughput() {
     let proxy = proxy_to(echo());
     let mut stream = connect(&proxy);
     proxy.set(Fault::Bandwidth { bytes_per_s: 100_000 }).unwrap();
@@ -190,7 +190,7 @@ fn silenced_connection_stays_silent_and_new_ones_work() {
 }
 
 #[test]
-fn one_way_lets_only_that_direction_through() {
+fn one_way_fault_forwards_only_the_configured_direction() {
     for (only, arrives) in [(Direction::ToTarget, 1), (Direction::ToClient, 0)] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = proxy_to(listener.local_addr().unwrap());
@@ -212,7 +212,7 @@ fn one_way_lets_only_that_direction_through() {
 }
 
 #[test]
-fn a_connection_is_reset_after_exactly_so_many_bytes() {
+fn connection_is_reset_after_exactly_the_configured_byte_count() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = proxy_to(listener.local_addr().unwrap());
     let mut client = connect(&proxy);
@@ -267,7 +267,7 @@ fn refused_connections_fail_at_once_and_established_ones_go_on() {
 }
 
 #[test]
-fn a_target_that_does_not_listen_is_a_reset_for_the_client() {
+fn client_connection_is_reset_if_the_target_is_not_listening() {
     let nobody = crate::addresses::unused();
     let proxy = proxy_to(nobody);
     assert!(is_reset(&mut connect(&proxy)));

@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn some_seed_tears_a_write_and_kept_sectors_depend_only_on_seed() {
+    fn power_cut_tears_writes_deterministically_per_seed() {
         let cut = |seed| {
             let mut cache = Cache::new(vec![0u8; 8 * SECTOR]);
             cache.write(0, &[1; 8 * SECTOR]).unwrap();

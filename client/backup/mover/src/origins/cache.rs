@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_load_outlives_its_request_and_is_not_repeated() {
+    async fn load_continues_after_its_request_is_dropped_and_is_not_repeated() {
         let cache = for_two_values(Duration::ZERO);
         drop(cache.get((1, 0), ready(Some(7))));
         let again = cache.get((1, 0), ready(Some(8))).unwrap();

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_old_leftovers_of_puts_are_deleted() {
+    async fn cleanup_deletes_only_old_temporary_upload_files() {
         let (dir, store) = with(&["s/data/r/0.pack"]).await;
         let paths = ["0.pack", "1.pack#1", "2.pack#1"].map(|name| dir.path().join("s/data/r").join(name));
         for file in &paths.each_ref().map(|path| fs::File::create(path).unwrap())[..2] {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_request_follows_a_link() {
+    async fn requests_never_follow_symbolic_links() {
         let (dir, store) = with(&["s/own"]).await;
         let outside = tempfile::tempdir().unwrap();
         for name in ["victim", "victim#1"] {

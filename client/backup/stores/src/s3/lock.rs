@@ -105,7 +105,7 @@ mod tests {
 
     /// kopia#2179
     #[test]
-    fn daily_sweeps_extend_once_a_week_and_the_lock_never_gets_short() {
+    fn daily_sweeps_extend_the_object_lock_weekly_and_keep_its_minimum_duration() {
         let hours = |count: u64| Duration::from_secs(count * 3600);
         let lock = hours(30 * 24);
         let mut until = Duration::ZERO;

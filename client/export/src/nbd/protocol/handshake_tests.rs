@@ -158,7 +158,7 @@ fn bytes_after_handshake_are_kept_for_transmission() {
 }
 
 #[test]
-fn an_old_client_gets_size_flags_and_its_zeroes() {
+fn legacy_export_name_option_returns_size_flags_and_optional_zero_padding() {
     let answer = |flags: &[u8]| run(&[flags, &option(option::EXPORT_NAME, b"disk")].concat(), 3).0;
     let short = [GREETING, b"\0\0\0\0\x40\0\0\0\x09\x6d"].concat();
     assert_eq!(answer(b"\0\0\0\x03"), short);
@@ -262,7 +262,7 @@ fn a_context_selected_for_another_export_is_not_active() {
 }
 
 #[test]
-fn other_protocols_are_disconnected_with_a_reason() {
+fn invalid_handshake_closes_the_connection_with_a_reason() {
     let (_, end) = run(b"GET / HTTP/1.1\r\n\r\n", 64);
     assert_eq!(
         end,

@@ -217,7 +217,7 @@ fn single_extent_query_cost_is_proportional_to_result() {
 }
 
 #[test]
-fn bad_requests_get_their_error_and_the_next_request_is_understood() {
+fn invalid_request_gets_its_errno_and_the_connection_stays_usable() {
     use Errno::{Invalid, NoSpace, NotSupported, Overflow};
     let over = PAYLOAD_BYTES_MAX + 512;
     let cases: [(&str, u16, u16, u64, u32, Errno); 20] = [
@@ -372,7 +372,7 @@ fn writes_to_a_read_only_export_are_refused() {
 }
 
 #[test]
-fn payloads_land_aligned_and_large_ones_without_a_copy() {
+fn large_write_payload_is_received_into_an_aligned_buffer_without_copying() {
     let mut t = start(false, TransmissionLimits::default());
     let header = request(0, command::WRITE, 1, 0, 1 << 20);
     assert!(feed(&mut t, &mut &header[..], usize::MAX).is_empty());
@@ -390,7 +390,7 @@ fn payloads_land_aligned_and_large_ones_without_a_copy() {
 }
 
 #[test]
-fn another_protocol_ends_the_connection_and_a_huge_payload_takes_no_memory() {
+fn bad_magic_closes_the_connection_and_oversized_payload_is_not_buffered() {
     let mut t = start(true, TransmissionLimits::default());
     let inputs = feed(&mut t, &mut &[0x5a; 28][..], usize::MAX);
     assert!(
@@ -454,7 +454,7 @@ fn a_disconnect_waits_for_what_is_in_flight() {
 }
 
 #[test]
-fn exhausted_connection_is_not_read_until_replies_are_written() {
+fn connection_at_its_limits_is_not_read_until_replies_are_written() {
     let limits = TransmissionLimits {
         requests: 2,
         bytes: 8192,
@@ -497,7 +497,7 @@ fn exhausted_connection_is_not_read_until_replies_are_written() {
 }
 
 #[test]
-fn parking_returns_the_waiting_writes_as_input_for_the_next_process() {
+fn pending_writes_are_handed_over_as_input_for_the_next_process() {
     let mut old = start(false, TransmissionLimits::default());
     let input = [
         request(0, command::WRITE, 7, 4096, 100_000),
@@ -521,7 +521,7 @@ fn parking_returns_the_waiting_writes_as_input_for_the_next_process() {
 }
 
 #[test]
-fn cookies_may_repeat() {
+fn requests_with_the_same_cookie_get_distinct_tokens() {
     let mut t = start(false, TransmissionLimits::default());
     let input = request(0, command::FLUSH, 7, 0, 0).repeat(2);
     let inputs = feed(&mut t, &mut &input[..], usize::MAX);

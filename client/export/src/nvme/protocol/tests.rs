@@ -299,7 +299,7 @@ fn a_broken_fused_pair_writes_nothing() {
 }
 
 #[test]
-fn only_the_request_after_a_challenge_confirms_it_and_only_while_all_queues_live() {
+fn next_async_event_request_confirms_a_challenge_unless_io_queues_have_ended() {
     let mut bench = Bench::new();
     let request = command(admin::ASYNC_EVENT, &[], &[]);
     bench.controller.notify(PathNotice::Challenge(Challenge(1)));
@@ -354,7 +354,7 @@ fn a_deallocation_runs_in_bounded_steps_and_skips_empty_ranges() {
 }
 
 #[test]
-fn neither_late_data_nor_further_ranges_delay_a_pause() {
+fn pause_does_not_wait_for_late_write_data_or_remaining_deallocate_ranges() {
     let mut bench = Bench::new();
     bench.run(1, &transfer_command(nvm::WRITE, 0, 1));
     bench.run(1, &deallocation(&[(0, 8), (16, 8)]));
@@ -369,7 +369,7 @@ fn neither_late_data_nor_further_ranges_delay_a_pause() {
 }
 
 #[test]
-fn an_optimized_controller_is_active_only_after_a_challenge() {
+fn optimized_controller_becomes_active_only_after_the_host_confirms_a_challenge() {
     let mut bench = Bench::new();
     bench.controller.notify(PathNotice::Preferred(true));
     assert!(!bench.controller.is_active());

@@ -58,7 +58,7 @@ fn flushed_data_survives_every_cut_and_unflushed_is_lost_for_some_seed() {
 }
 
 #[test]
-fn errors_fire_as_often_and_only_where_configured() {
+fn injected_errors_respect_their_configured_count_and_range() {
     let mut disk = disk();
     assert!(done(write(&mut disk, 0, 1)));
     disk.add("read eio once".parse().unwrap()).unwrap();

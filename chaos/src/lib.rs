@@ -1,5 +1,6 @@
 #![doc = include_str!("../DESIGN.md")]
-// Without the test support of the product's crates, this crate is empty.
+// This crate needs the test support of the product's crates, so it is empty in a release build without the `testing`
+// feature.
 #![cfg(any(debug_assertions, feature = "testing"))]
 
 pub mod batch;

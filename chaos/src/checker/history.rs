@@ -59,7 +59,7 @@ pub struct Op {
     pub sectors: u64,
     /// Time of the invocation, as a logical timestamp and in virtual time.
     pub called: (Instant, Time),
-    /// The session's generation at the invocation.
+    /// The session's generation at the invocation, or `None` if the session had not attached yet.
     pub called_under: Option<Generation>,
     /// Time and outcome of the response.
     pub ended: Option<(Instant, Time, End)>,
@@ -166,17 +166,18 @@ impl History {
         &self.ops
     }
 
-    /// Whether the write `writer` may be the newest content of `block` although no client has observed it: it was never
-    /// acknowledged, and no later attachment has completed an operation on the block. (Such an operation would have
-    /// found all members equal, or made them equal.) `asker` is the operation being checked, and belongs to another
-    /// attachment.
+    /// Whether the write `writer` may be the newest content of `block` although no client has observed it. That
+    /// requires that the write was never acknowledged, and that no later attachment has completed an operation on the
+    /// block, which would have made all members equal. The write must also belong to another session than `asker`, the
+    /// operation being checked.
     pub fn is_open_and_newest(&self, writer: OpNumber, block: u64, asker: OpNumber) -> bool {
         let asker = self.op(asker);
         let is_other = |write: &Op| (write.volume, write.session) != (asker.volume, asker.session);
         self.is_open_at_the_end(writer, block) && is_other(self.op(writer))
     }
 
-    /// Like `is_open_and_newest`, but at the end of the run, when all attachments have ended.
+    /// Like `is_open_and_newest`, but without an operation that asks. For checks at the end of the run, when all
+    /// attachments have ended.
     pub fn is_open_at_the_end(&self, writer: OpNumber, block: u64) -> bool {
         if writer <= self.settled || (writer - self.settled) as usize > self.ops.len() {
             return false;
@@ -208,7 +209,7 @@ impl History {
         written.any(|op| op.blocks().contains(&block))
     }
 
-    /// Returns the operation with this number, which must not be settled.
+    /// Returns the operation with this number, which [`settle`](Self::settle) must not have dropped yet.
     pub fn op(&self, number: OpNumber) -> &Op {
         &self.ops[(number - self.settled) as usize - 1]
     }
@@ -320,8 +321,9 @@ impl History {
         Ok(())
     }
 
-    /// Records a completed probe. A probe may see a write that vanishes later, so it is not part of a block's history.
-    /// But it must not see data that the session `source` had already overwritten.
+    /// Records a read that was served as a probe, without an attachment. A probe may see an unacknowledged write that
+    /// vanishes later, so it is left out of the linearizability check. But it must not see data that the session
+    /// `source` had already overwritten.
     pub fn probed(
         &mut self,
         now: Time,
@@ -398,7 +400,7 @@ impl History {
         Ok(checked)
     }
 
-    /// Per group, when each generation first completed something.
+    /// Returns, for each group, the time at which each generation first completed an operation in it.
     fn first_completions(&self, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Completions {
         let mut first = Completions::new();
         for op in self.ops.iter().filter(|op| op.kind != OpKind::Other) {
@@ -503,7 +505,8 @@ impl History {
             let newer = newer_completion(first, op.volume, group_of(op.volume, block), generation);
             newer.map(|(_, at)| at)
         });
-        // An acknowledged write has also taken effect by then, however late its response arrived.
+        // An acknowledged write must also have taken effect before a newer attachment completed an operation, however
+        // late its response arrived.
         let bound = closes.filter(|at| *at > op.called.0 && matches!(effect, Effect::Write { .. }));
         let answered = answered.map(|at| bound.map_or(at, |bound| at.min(bound)));
         BlockOp {
@@ -549,7 +552,8 @@ fn written_before(held: &BlockContent, writer: Writer) -> BlockOp {
 
 type Completions = BTreeMap<(VolumeId, u8), BTreeMap<Generation, Instant>>;
 
-/// The newer generation that completed something first.
+/// Returns the first completion in `group` by a generation newer than `generation`: that newer generation, and the
+/// time.
 fn newer_completion(
     first: &Completions,
     volume: VolumeId,
@@ -698,7 +702,7 @@ mod tests {
         assert!(check(&history).is_err());
     }
 
-    /// Regression test: the checker once reported a false violation for this in the simulator.
+    /// Regression test: the checker once reported a false violation for such an operation in the simulator.
     #[test]
     fn an_operation_called_before_any_attachment_can_take_effect_under_the_first_one() {
         let mut history = History::default();

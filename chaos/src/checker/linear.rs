@@ -224,8 +224,8 @@ impl Check<'_> {
         true
     }
 
-    /// Applies every pending read that matches the state and belongs to no newer attachment. That rules out no later
-    /// order.
+    /// Applies every pending read that matches `state` and does not belong to a newer attachment. Applying such a read
+    /// at once is safe, because it excludes no valid order of the remaining operations.
     fn with_reads(&self, mut state: State) -> State {
         for (slot, op) in self.pending() {
             if let Effect::Read { sectors, seen } = op.effect
@@ -243,7 +243,9 @@ impl Check<'_> {
         slots.filter_map(|(slot, index)| Some((slot, &self.ops[(*index)?])))
     }
 
-    /// Ends an operation. At its response it must have taken effect; at its `closes` it either has, or never will.
+    /// Ends the pending operation `index`, and keeps only the states in which it has taken effect. With `optional`, for
+    /// an operation that closes without a response, also keeps those in which it never does. Returns false if there are
+    /// too many states to decide.
     fn end(&mut self, index: usize, optional: bool) -> bool {
         let slot = self
             .slots

@@ -36,7 +36,7 @@ pub struct Content {
 /// The writer number that stands for zeroes.
 pub const ZEROES: Writer = 0;
 
-/// Check words of a sector. With all of them scrambled, it does not compress.
+/// Number of check words in a sector. A sector in which all of them are scrambled is incompressible.
 pub const CHECK_WORDS: u32 = 61;
 
 const ZERO_SECTOR: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];

@@ -1,4 +1,6 @@
-//! The commands `disk-faults` and `power-cuts`, which run scripts on the simulator to check guarantee 8.
+//! The commands `disk-faults` and `power-cuts`, which run scripts on the simulator. They check guarantee 8 of the
+//! guide: while any device has an intact copy of an acknowledged write, Cairn neither returns older data nor silently
+//! destroys that copy.
 
 use std::process::ExitCode;
 

@@ -39,10 +39,10 @@ pub(crate) struct ProxyArgs {
     /// Where to forward to
     #[arg(long, value_name = "ADDR")]
     to: SocketAddr,
-    /// Where commands are taken: a Unix socket
+    /// Unix socket on which the proxy accepts commands
     #[arg(long, value_name = "SOCK")]
     control: PathBuf,
-    /// Chooses jitter and flipped bits
+    /// Seed for the jitter and the flipped bits
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -73,16 +73,16 @@ Example:
   cairn serve node --device mount/device ... &
   chaos tell shim.sock on flush eio once")]
 pub(crate) struct ShimArgs {
-    /// What is durable: a file that exists, of whole sectors
+    /// Existing file that holds the device's durable content; its size must be a whole number of sectors
     #[arg(long, value_name = "FILE")]
     backing: PathBuf,
-    /// Where the file `device` appears: an empty directory
+    /// Empty directory in which the shim mounts the file `device`
     #[arg(long, value_name = "DIR")]
     mount: PathBuf,
-    /// Where commands are taken: a Unix socket
+    /// Unix socket on which the shim accepts commands
     #[arg(long, value_name = "SOCK")]
     control: PathBuf,
-    /// Chooses what is lost, torn, flipped and misdirected
+    /// Seed that decides which data is lost, torn, flipped or misdirected
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -137,7 +137,7 @@ pub(crate) fn shim(args: &ShimArgs) -> ExitCode {
             _ => return obeying.handle_command(line),
         };
         if done.is_ok() {
-            // The receiver lives as long as the process.
+            // Sending can't fail, because the receiver lives as long as the process.
             let _ = end.send(());
         }
         done
@@ -145,7 +145,8 @@ pub(crate) fn shim(args: &ShimArgs) -> ExitCode {
     match Control::serve(&args.control, Arc::new(handle_command)) {
         Ok(control) => {
             println!("shim {} on {}", shim.device().display(), args.backing.display());
-            // An error would mean that nobody can end it any more.
+            // Wait for `exit` or `die`. An error means that no such command can arrive any more, so stop in that case
+            // too.
             let _ = ended.recv();
             shim.end();
             drop(control);
@@ -155,7 +156,7 @@ pub(crate) fn shim(args: &ShimArgs) -> ExitCode {
     }
 }
 
-/// One command, its answer on standard output.
+/// Sends one command to a running proxy or shim, and prints its response to standard output.
 pub(crate) fn tell(args: &TellArgs) -> ExitCode {
     let command = args.words.join(" ");
     match control::ask(&args.control, &command) {

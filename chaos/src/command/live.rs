@@ -15,38 +15,39 @@ use clap::{Args, ValueEnum};
 
 use super::size::{Play, SizeArgs};
 
-/// Bytes of each node's device; it takes space only as it is written.
+/// Size of each node's device in bytes. The file takes disk space only as it is written.
 const DEVICE_BYTES: u64 = 1 << 30;
 
-/// After what silence the replicas of a node are made anew elsewhere: longer than most faults last.
+/// Time for which a node must be unresponsive before its replicas are rebuilt elsewhere. It is longer than most faults
+/// last, so that they start no rebuild.
 const REBUILD_AFTER: Duration = Duration::from_secs(15);
 
 /// Arguments of `chaos live`.
 #[derive(Args)]
 pub(crate) struct LiveArgs {
-    /// Chooses what happens
+    /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// For so many minutes; without it every fault once, or as many cuts as there are to be
+    /// Duration in minutes [default: one pass of the scenario, such as every fault once, or all of `--cuts`]
     #[arg(long)]
     minutes: Option<f64>,
-    /// Only this fault, by its name here or in the catalogue; may be repeated
+    /// Injects only this fault, given by its name in the result table or in `chaos list`; may be repeated
     #[arg(long)]
     only: Vec<String>,
-    /// Which story
+    /// The scenario to run
     #[arg(long, value_enum, default_value_t = Story::Faults)]
     scenario: Story,
-    /// With `--scenario power`: how often the power of everything is cut
+    /// With `--scenario power`: number of power cuts of the whole cluster
     #[arg(long, default_value_t = 20)]
     cuts: u64,
-    /// With `--scenario operators`: how many steps
+    /// With `--scenario operators`: number of random operator actions
     #[arg(long, default_value_t = 100)]
     steps: usize,
-    /// With `--scenario upgrade`: the `cairn` of the release before [default: upgrade a `canary` build to the
-    /// test-only level]
+    /// With `--scenario upgrade`: the `cairn` program of the previous release [default: upgrade a `canary` build to the
+    /// test-only feature level]
     #[arg(long, value_name = "PROGRAM")]
     old: Option<PathBuf>,
-    /// The program is a build with the feature `canary`, and has this bug
+    /// Enables this planted bug in `cairn`, which must be built with the feature `canary`
     #[arg(long, value_name = "BUG", value_parser = Planted::named)]
     planted: Option<Planted>,
     #[command(flatten)]
@@ -55,48 +56,51 @@ pub(crate) struct LiveArgs {
     size: SizeArgs,
 }
 
-/// Where, and how it is told.
+/// Arguments shared by the commands that run real processes: the cluster's setup, its directory, and the output format.
 #[derive(Clone, Args)]
 pub(crate) struct PlaceArgs {
-    /// The `cairn` to try [default: the one beside this program, or on PATH]
+    /// The `cairn` program to test [default: the one beside this program, or on PATH]
     #[arg(long)]
     pub(crate) program: Option<PathBuf>,
-    /// Where everything is kept, by a short path [default: a new directory for temporary files]
+    /// Directory for all files of the run; keep the path short, as it holds Unix sockets [default: a new temporary
+    /// directory]
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// Storage nodes
+    /// Number of storage nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: u8,
-    /// Racks that nodes stand in, in turn, with replicas of volumes in distinct racks [default: none]
+    /// Number of racks; nodes are assigned to them in turn, and a volume's replicas go to distinct racks [default:
+    /// none]
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=9))]
     racks: Option<u8>,
-    /// Nodes use their device files directly; without faults of devices (power cuts kill all processes, and no more)
+    /// Lets nodes use their device files directly, which disables disk faults; a power cut then only kills the
+    /// processes
     #[arg(long)]
     no_shims: bool,
-    /// Processes reach each other directly; without faults of the network
+    /// Lets processes connect directly instead of through proxies, which disables network faults
     #[arg(long)]
     no_proxies: bool,
-    /// Each process is in a network namespace of its own, where ways between two of them are cut, instead of behind a
-    /// proxy. It needs root and `ip`
+    /// Runs each process in its own network namespace instead of behind a proxy, so that the link between any two can
+    /// be cut. It needs root and `ip`
     #[arg(long, conflicts_with = "no_proxies")]
     namespaces: bool,
-    /// Devices call flushes done that they have not done: it must fail, or it proves nothing
+    /// Makes devices acknowledge flushes without performing them. This checks the test itself: the run must then fail
     #[arg(long, conflicts_with = "no_shims")]
     lying_flushes: bool,
-    /// Metadata servers keep their files on disks behind shims, which lose power as those of nodes do. It needs root
-    /// and loop devices
+    /// Puts the metadata servers' files behind shims too, so that a power cut loses their unflushed writes. It needs
+    /// root and loop devices
     #[arg(long, conflicts_with = "no_shims")]
     meta_disks: bool,
-    /// A virtual machine of QEMU works beside the guests: ext4, files that are synced, and its power goes now and then
+    /// Also runs a QEMU virtual machine, which writes and syncs files on ext4 and is powered off at random times
     #[arg(long)]
     guest: bool,
-    /// Keeps the directory of a run that did not fail, too
+    /// Keeps the run's directory even if the run did not fail
     #[arg(long)]
     pub(crate) keep: bool,
-    /// Says nothing while it runs
+    /// Prints no progress messages
     #[arg(long)]
     pub(crate) quiet: bool,
-    /// The result as one JSON object
+    /// Prints the result as one JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -105,50 +109,51 @@ pub(crate) struct PlaceArgs {
 enum Story {
     /// Every fault in turn
     Faults,
-    /// Faults drawn at random, until the minutes are over
+    /// Faults drawn at random, for the duration of `--minutes`
     Random,
-    /// Encrypted volumes get new key-encryption keys under load, twice or until the minutes are over
+    /// Encrypted volumes get new key-encryption keys under load, twice or for the duration of `--minutes`
     Rekey,
-    /// All metadata is lost under load, and comes back from a survivor, an old backup, and nothing
+    /// All metadata is lost under load, and is recovered from a surviving server, an old backup, or only the devices
     Recover,
     /// Snapshots of a QEMU guest with a database, while a node, the export and the leader are killed. It needs sqlite3
     Snapshots,
-    /// Each process goes from the old to the new program, back, and forth again; then the upgrade is finished
+    /// Each process is upgraded to the new program, downgraded, and upgraded again; then the upgrade is finished
     Upgrade,
-    /// Cuts of the power of everything
+    /// Repeated power cuts of the whole cluster
     Power,
-    /// What operators do, at random, against a model
+    /// Random operator actions, whose results are checked against a model of the cluster
     Operators,
-    /// Unauthenticated peers at every socket, for three minutes or as told
+    /// Unauthenticated peers send garbage to every socket, for three minutes or the duration of `--minutes`
     Garbage,
-    /// Faults on three hollow devices with the index of a full volume, judged by counts. It needs root and loop devices
+    /// Faults on three devices that have the index of a full volume but no data, checked against limits on their I/O.
+    /// It needs root and loop devices
     Size,
     /// `cairn dev`: random writes all over a thin volume, then everything is killed
     LargeVolume,
     /// `cairn dev`: many guests write a little each, then everything is killed
     ManyGuests,
-    /// `cairn dev`: random writes beside busy loops
+    /// `cairn dev`: random writes while busy loops compete for the CPUs
     Busy,
 }
 
 /// Arguments of `chaos nightly`.
 #[derive(Args)]
 pub(crate) struct NightlyArgs {
-    /// Chooses what happens
+    /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// For so many minutes, after what operators do
+    /// Duration of the random faults in minutes, not counting the operator actions before them
     #[arg(long, default_value_t = 30.0)]
     minutes: f64,
     #[command(flatten)]
     place: PlaceArgs,
 }
 
-/// Steps of the walk of operators that begins a night.
+/// Number of random operator actions with which a nightly run begins.
 const NIGHTLY_STEPS: usize = 60;
 
-/// The night's words on standard output are one line with `--quiet`; its directory is kept if it failed; the exit code
-/// says how.
+/// Runs `chaos nightly`, and returns an exit code that names the kind of failure, if any. With `--quiet` the output is
+/// a single line. The directory of a failed run is kept.
 pub(crate) fn nightly(args: &NightlyArgs) -> ExitCode {
     if let Err(code) = operators(&args.place, args.seed, NIGHTLY_STEPS) {
         return code;
@@ -174,7 +179,7 @@ pub(crate) fn nightly(args: &NightlyArgs) -> ExitCode {
     end(&args.place, &outcome, &dir)
 }
 
-/// A night in one line.
+/// Returns a one-line summary of a nightly run.
 fn night(outcome: &Outcome, seed: u64) -> String {
     let rows = outcome.table.rows();
     let faults: u64 = rows.iter().map(|row| row.times).sum();
@@ -204,7 +209,7 @@ fn night(outcome: &Outcome, seed: u64) -> String {
     }
 }
 
-/// A walk of operators on a cluster of its own.
+/// Runs `steps` random operator actions on a new cluster, and prints the result. The error is the exit code.
 fn operators(place: &PlaceArgs, seed: u64, steps: usize) -> Result<(), ExitCode> {
     listen()?;
     let dir = new_dir(place, "operators-")?;
@@ -227,7 +232,7 @@ fn operators(place: &PlaceArgs, seed: u64, steps: usize) -> Result<(), ExitCode>
         Err(failure) if failure.kind == FailureKind::Stopped => {
             println!("seed {seed}: a walk of operators: {failure}");
             if !place.keep {
-                // What stays behind is in nobody's way.
+                // Ignore errors, because leftover files do no harm.
                 let _ = std::fs::remove_dir_all(&dir);
             }
             Err(ExitCode::from(failure.kind.exit_code()))
@@ -240,7 +245,7 @@ fn operators(place: &PlaceArgs, seed: u64, steps: usize) -> Result<(), ExitCode>
                 );
             }
             if !place.keep {
-                // As above.
+                // Ignore errors, because leftover files do no harm.
                 let _ = std::fs::remove_dir_all(&dir);
             }
             Ok(())
@@ -325,7 +330,7 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
     play(&args.place, args.seed, &plan, args.planted)
 }
 
-/// Plays a plan on a new cluster, with a planted bug or without; what came of it, and where.
+/// Runs `plan` on a new cluster, with the planted `bug` if there is one. Returns the outcome and the run's directory.
 pub(crate) fn outcome(
     place: &PlaceArgs,
     seed: u64,
@@ -360,7 +365,7 @@ pub(crate) fn outcome(
     Ok((scenario::run(options, plan), dir))
 }
 
-/// The same; tells it, and gives the exit code.
+/// Runs `plan` like [`outcome`], prints the result, and returns the exit code.
 pub(crate) fn play(place: &PlaceArgs, seed: u64, plan: &Plan, bug: Option<Planted>) -> ExitCode {
     let (outcome, dir) = match outcome(place, seed, plan, bug) {
         Ok(outcome) => outcome,
@@ -374,17 +379,18 @@ pub(crate) fn play(place: &PlaceArgs, seed: u64, plan: &Plan, bug: Option<Plante
     end(place, &outcome, &dir)
 }
 
-/// The exit code; the directory goes unless it is wanted or there is something in it to be looked into.
+/// Returns the exit code for `outcome`. Removes the run's directory, unless `--keep` is given or there is a failure to
+/// investigate.
 fn end(place: &PlaceArgs, outcome: &Outcome, dir: &Path) -> ExitCode {
     let kind = outcome.failure.as_ref().map(|(failure, _)| failure.kind);
     if !place.keep && matches!(kind, None | Some(FailureKind::Stopped)) {
-        // What stays behind is in nobody's way.
+        // Ignore errors, because leftover files do no harm.
         let _ = std::fs::remove_dir_all(dir);
     }
     kind.map_or(ExitCode::SUCCESS, |kind| ExitCode::from(kind.exit_code()))
 }
 
-/// From now on signals end all that runs, in order.
+/// Installs the signal handlers, so that a signal stops the run and its processes cleanly.
 pub(crate) fn listen() -> Result<(), ExitCode> {
     cairn_testkit::signals::listen(FailureKind::Stopped.exit_code()).map_err(|words| {
         eprintln!("{words}");

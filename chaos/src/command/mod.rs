@@ -28,12 +28,13 @@ use cairn_proto::planted::{BUILT_IN, Planted};
 use clap::{Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Lines of the trace that are shown of a failing seed.
+/// Number of trace lines that are shown for a failing seed, counted from the end.
 const TRACE_TAIL: usize = 60;
-/// Pairs that never met which the summary names at the most. The JSON has all.
+/// Maximum number of untested pairs of features that the summary lists by name. With more, it prints only their count.
+/// The JSON output lists all of them.
 const UNMET_SHOWN_MAX: usize = 40;
 
-/// Breaks clusters on purpose, and says whether they kept their promises.
+/// Injects faults into Cairn clusters, and reports whether they kept their guarantees.
 #[derive(Parser)]
 #[command(version, about, long_version = LONG_VERSION)]
 struct Args {
@@ -62,7 +63,7 @@ enum Command {
         /// How many seeds, counting up from the first
         #[arg(long)]
         seeds: Option<u64>,
-        /// Instead of a number of seeds: as many as fit into so many minutes
+        /// Runs seeds for this many minutes, instead of a fixed number of seeds
         #[arg(long, conflicts_with = "seeds")]
         minutes: Option<f64>,
         /// Threads; as many as there are CPUs if not given
@@ -70,10 +71,10 @@ enum Command {
         threads: Option<usize>,
         #[command(flatten)]
         overrides: Overrides,
-        /// With a planted bug, in a build with the feature `canary`; prints the trace
+        /// Runs one seed with this planted bug, and prints the trace; needs a build with the feature `canary`
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
-        /// The result as one JSON object
+        /// Prints the result as one JSON object
         #[arg(long)]
         json: bool,
         /// Prints the whole trace of one seed
@@ -103,10 +104,10 @@ enum Command {
     ///
     /// Example: chaos twice --seed 1
     Twice {
-        /// Which seed
+        /// The first seed
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// How many seeds, counting up from it
+        /// How many seeds, counting up from the first
         #[arg(long, default_value_t = 1)]
         seeds: u64,
     },
@@ -120,67 +121,68 @@ enum Command {
         /// How many seeds, counting up from the first
         #[arg(long)]
         seeds: Option<u64>,
-        /// Instead of a number of seeds: as many as fit into so many minutes
+        /// Runs seeds for this many minutes, instead of a fixed number of seeds
         #[arg(long, conflicts_with = "seeds")]
         minutes: Option<f64>,
         /// Threads; as many as there are CPUs if not given
         #[arg(long)]
         threads: Option<usize>,
-        /// With a planted bug, in a build with the feature `canary`
+        /// Enables this planted bug; needs a build with the feature `canary`
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
-        /// Only the cut at this moment, as a failure names it
+        /// Cuts the power only at this crash point; use the number from a failure report to replay it
         #[arg(long)]
         moment: Option<u64>,
-        /// The result as one JSON object
+        /// Prints the result as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Searches the model of the replication protocol, walks it at random, and leaves out its rules one by one
+    /// Checks the protocol models by exhaustive searches and random walks, and disables each rule in turn to show that
+    /// it is needed
     ///
     /// Example: chaos model --without 10-copies
     Model(model::ModelArgs),
-    /// Tries to break a cluster of real processes, and says what guests saw
+    /// Injects faults into a cluster of real processes, and reports what the guests observed
     ///
     /// Exit codes: 0 all promises kept, 10 wrong data, 11 a guest got an error, 12 I/O stalled, 13 the cluster did not
-    /// become well, 14 a process ended by itself, 15 memory grew, 16 an operator's command went wrong, 17 a count is
-    /// out of bounds, 20 it could not be tried, 21 a signal asked it to stop: it has ended all that it had started.
+    /// return to health, 14 a process exited unexpectedly, 15 memory grew, 16 an operator's command went wrong, 17 a
+    /// count is out of bounds, 20 the test could not be set up, 21 a signal stopped the run, and all its processes were
+    /// ended.
     ///
     /// Example: chaos live --seed 1 --scenario power --cuts 200
     Live(live::LiveArgs),
-    /// A mix of all for a cron job: what operators do, then faults at random, at the end the power of everything is
-    /// cut, and it returns unattended. Exit codes as of `chaos live`
+    /// Runs a mix of `chaos live` scenarios for a cron job: random operator actions, then random faults, and finally a
+    /// power cut from which the whole cluster must recover unattended. Exit codes are those of `chaos live`
     ///
     /// Example: chaos nightly --minutes 60 --seed 20
     Nightly(live::NightlyArgs),
-    /// Tries real processes with planted bugs, one by one: each must be found, by a program built with the feature
-    /// `canary`
+    /// Checks that the tests with real processes find each planted bug; needs a `cairn` built with the feature `canary`
     ///
     /// Example: chaos planted --program target/checked/cairn --sound target/release/cairn
     Planted(planted::PlantedArgs),
     /// Prints the fault catalogue
     List {
-        /// Prints what the simulator does not test, and what it accepts, instead
+        /// Prints the simulator's exclusions (faults that never meet) and excuses (failures that it tolerates) instead
         #[arg(long)]
         simulator: bool,
     },
-    /// Gives broken input to everything that decodes bytes from outside
+    /// Feeds malformed input to every decoder of external data
     ///
     /// Example: chaos fuzz --target frame --seed 1 --runs 100000
     Fuzz {
-        /// Only this target
+        /// Runs only the fuzz target with this name
         #[arg(long)]
         target: Option<String>,
-        /// Chooses the inputs
+        /// Seed from which the inputs are generated
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// How many inputs for each target
         #[arg(long, default_value_t = 100_000)]
         runs: u64,
     },
-    /// Runs a TCP proxy that does what bad networks do
+    /// Runs a TCP proxy that injects network faults, such as delays, resets and corruption
     Proxy(inject::ProxyArgs),
-    /// Serves a device that loses power, fails, sticks and lies on demand
+    /// Serves a device file that injects disk faults on demand: power cuts, errors, hangs and silent corruption
     Shim(inject::ShimArgs),
     /// Sends a command to a running proxy or shim
     ///
@@ -266,7 +268,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// The seeds that a command line names.
+/// Returns the batch of seeds that the command-line options select.
 fn which(first: u64, seeds: Option<u64>, minutes: Option<f64>, threads: Option<usize>) -> Seeds {
     let span = minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     Seeds {
@@ -497,7 +499,8 @@ fn twice(first: u64, seeds: u64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Address space while fuzzing: an input that makes a decoder allocate without bounds ends the process with an error.
+/// Limit of the address space while fuzzing. With it, an input that makes a decoder allocate without bounds ends the
+/// process with an error instead of exhausting the machine's memory.
 const FUZZ_MEMORY_MAX: u64 = 2 << 30;
 
 fn fuzz(target: Option<&str>, seed: u64, runs: u64) -> ExitCode {
@@ -535,7 +538,8 @@ fn trace_planted(seed: u64, planted: Planted) -> ExitCode {
     })
 }
 
-/// Does what needs planted bugs, if this build has them.
+/// Runs the check `good`, which needs a build with the feature `canary`, and returns its exit code. In any other build,
+/// prints an error and returns exit code 2.
 fn with_bugs(good: impl FnOnce() -> bool) -> ExitCode {
     if !BUILT_IN {
         eprintln!("this build has no planted bugs: build it with the feature `canary`");

@@ -14,17 +14,17 @@ use super::live::{PlaceArgs, outcome};
 /// Arguments of `chaos planted`.
 #[derive(Args)]
 pub(crate) struct PlantedArgs {
-    /// Only this bug
+    /// Tests only the planted bug with this name
     #[arg(long)]
     name: Option<String>,
-    /// Chooses what happens
+    /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// A `cairn` without planted bugs, in which the same faults must find nothing [default: the same program, told to
-    /// have none]
+    /// A `cairn` without planted bugs for the control run, in which the same faults must find nothing [default: the
+    /// same program with all bugs disabled]
     #[arg(long)]
     sound: Option<PathBuf>,
-    /// For how many seconds they are tried without the bug
+    /// Duration in seconds of the control run, which injects the same faults without the bug
     #[arg(long, value_name = "SECONDS", default_value_t = SOUND.as_secs())]
     sound_for: u64,
     #[command(flatten)]
@@ -151,7 +151,7 @@ fn play(args: &PlantedArgs, hunt: &Hunt, is_planted: bool) -> Result<(Option<Fai
     }
     let is_expected = failure.is_some() == is_planted;
     if is_expected && !place.keep {
-        // What stays behind is in nobody's way.
+        // Ignore errors, because leftover files do no harm.
         let _ = std::fs::remove_dir_all(&dir);
     }
     Ok((failure, outcome.took.as_secs_f64()))

@@ -18,28 +18,29 @@ use super::live::{PlaceArgs, cluster_options, listen, new_dir};
 /// Function that runs one large-scale scenario and records its measurements.
 pub(crate) type Play = fn(&SizeOptions, &mut Figures) -> Result<(), Failure>;
 
-/// Arguments of these scenarios.
+/// Arguments of the scenarios `size`, `large-volume`, `many-guests` and `busy`.
 #[derive(Args)]
 #[command(next_help_heading = "Scenarios size, large-volume, many-guests and busy")]
 pub(crate) struct SizeArgs {
-    /// Of each volume, a multiple of 64MiB [default: 1TiB, 256GiB, 20GiB, 1GiB]
+    /// Size of each volume, a multiple of 64MiB [default, by scenario: 1TiB, 256GiB, 20GiB, 1GiB]
     #[arg(long, value_parser = whole_chunks)]
     size: Option<ByteSize>,
-    /// How long a node is away in `size`, and how long guests write in the others [default: 60, 70, 60, 120]
+    /// How long a node is down in `size`, and how long guests write in the other scenarios [default, by scenario: 60,
+    /// 70, 60, 120]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
     /// In `size`: the setting `memory` of each node
     #[arg(long, default_value = "1GiB")]
     memory: ByteSize,
-    /// In `many-guests`: how many
+    /// In `many-guests`: the number of guests
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=200))]
     guests: u32,
-    /// In `busy`: how many threads spin
+    /// In `busy`: the number of threads that run busy loops
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(..=1000))]
     busy_loops: u32,
 }
 
-/// Plays a scenario and prints its figures. The error is the exit code.
+/// Runs the scenario `play`, and prints its measurements. The error is the exit code.
 pub(crate) fn run(play: Play, args: &SizeArgs, place: &PlaceArgs, seed: u64, only: &[String]) -> Result<(), ExitCode> {
     let names = faults::names();
     if let Some(name) = only.iter().find(|name| !names.contains(&name.as_str())) {
@@ -84,7 +85,7 @@ pub(crate) fn run(play: Play, args: &SizeArgs, place: &PlaceArgs, seed: u64, onl
         println!("{figures}seed {seed}: {minutes:.1} minutes, all promises kept");
     }
     if !is_kept {
-        // What stays behind is in nobody's way.
+        // Ignore errors, because leftover files do no harm.
         let _ = std::fs::remove_dir_all(&dir);
     }
     failure.map_or(Ok(()), |failure| Err(ExitCode::from(failure.kind.exit_code())))

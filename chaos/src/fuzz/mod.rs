@@ -38,7 +38,8 @@ pub struct Target {
     pub name: &'static str,
     /// Description of the decoder's input.
     pub what: &'static str,
-    /// Number of runs that one input counts as: 1 for a decoder of a few bytes.
+    /// Relative cost of one input: 1 for a decoder of a few bytes. The number of runs is divided by it, so that slow
+    /// targets get fewer inputs.
     pub cost: u64,
     /// Returns the well-formed inputs from which mutation starts.
     pub corpus: fn() -> Vec<Vec<u8>>,
@@ -61,7 +62,7 @@ pub struct Failure {
     pub input: Vec<u8>,
     /// The panic message.
     pub panic: String,
-    /// Number of runs that one input counts as.
+    /// The target's [`Target::cost`], which is needed to compute `--runs` for the replay command.
     pub cost: u64,
 }
 
@@ -143,7 +144,7 @@ mod tests {
         }
     }
 
-    /// The panic is detected, and the same input is found again.
+    /// Checks that the fuzzer catches a target's panic, and that the same seed finds the same input again.
     #[test]
     fn a_target_that_panics_is_reported_with_its_input() {
         let planted = Target {

@@ -2,7 +2,7 @@
 
 use cairn_testkit::rng::Rng;
 
-/// Values at the edges of fields and bounds.
+/// Boundary values of integer fields, which tend to expose overflows and missing bounds checks.
 const INTERESTING: [u64; 12] = [
     0,
     1,

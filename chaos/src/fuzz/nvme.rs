@@ -1,7 +1,8 @@
 //! Fuzz target for the bytes that a host sends on the queues of an NVMe/TCP controller.
 //!
-//! An input is a list of segments, each with a control byte and bytes for one connection. The last segment comes first,
-//! because the mutator prefers the start of an input, and the corpus has every prefix of each conversation.
+//! An input is a list of segments, each with a control byte and the bytes for one connection. The segments are stored
+//! in reverse order, because the mutator prefers the start of an input. The corpus has every prefix of each
+//! conversation, so every segment is at the start of some input.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub(super) const TARGET: Target = Target {
     what: "the handshake, the authentication and the commands of NVMe/TCP",
     cost: 4,
     corpus,
-    // Half of the conversations have no digests.
+    // Checksums need no fixing: half of the conversations run without digests, so their mutations get through.
     fix_checksums: |_| (),
     run: |input| drop(converse(input)),
 };
@@ -41,16 +42,17 @@ const PASSES_TIME: u8 = 1 << 6;
 const LACKS_ROOM: u8 = 1 << 7;
 
 const VOLUME_BYTES: u64 = 1 << 30;
-/// Number of events after one read from which the controller counts as looping.
+/// Maximum number of controller events after one read. With more, the controller counts as stuck in a loop.
 const EVENTS_MAX: usize = 1 << 20;
-/// The I/O queues and the admin queue may each exceed their limit by one command.
+/// Maximum number of bytes that the controller may buffer. The I/O queues and the admin queue may each exceed their
+/// limit by one command.
 const HELD_BYTES_MAX: u64 = CONTROLLER_BYTES_MAX + ADMIN_OUTPUT_BYTES_MAX + 3 * TRANSFER_BYTES_MAX as u64;
 static ZEROES: [u8; TRANSFER_BYTES_MAX] = [0; TRANSFER_BYTES_MAX];
 
 const HOST: &str = "nqn.2026-01.test:host";
 const SUBSYSTEM: &str = "nqn.2026-01.test:volume";
 const SECRET: &str = "DHHC-1:00:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAACtVQoZ:";
-/// The response of `HOST` with SHA-256, in transaction 0, to a challenge of zeroes.
+/// The precomputed authentication response of `HOST` (with SHA-256, in transaction 0) to a challenge of zeroes.
 const PROOF: [u128; 2] = [0x792fe8301b6a9123f5550c6a481521e9, 0xeb1a48e2903b987aaa6c22403ee4f293];
 
 /// A host's messages, as segments in the order in which they are sent.

@@ -13,7 +13,7 @@ use cairn_testkit::rng::mix;
 
 use super::Target;
 
-/// Device images from different workloads.
+/// The valid device images that inputs corrupt, each produced by a different workload.
 static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| {
     (1..=4)
         .map(Image::new)
@@ -21,9 +21,10 @@ static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Bytes before the content.
+/// Length of an input's header (flags, image number and structure number), which precedes the replacement bytes.
 const HEAD_BYTES: usize = 4;
-/// Opening a device takes as long as decoding this many inputs of other targets.
+/// Cost of one input of the store targets. Opening a device takes as long as decoding this many inputs of a simple
+/// target.
 const COST: u64 = 100;
 
 /// One target for each kind of structure, so that each is reached while all others are valid.

@@ -117,8 +117,9 @@ impl End {
     }
 }
 
-/// The input is a script, because the keys differ in every session. Each step has four bytes: how much one end sends,
-/// the size of the pieces, a kind of corruption, and its position.
+/// Runs a TLS session as `script` directs. The input is a script rather than raw TLS bytes, because the keys differ in
+/// every session. Each step has four bytes: how much one end sends, the size of the pieces in which that arrives, a
+/// kind of corruption, and its position.
 fn run_tls(script: &[u8]) {
     let key = IDENTITY.key();
     let client = Tls::client(client_config(

@@ -32,7 +32,7 @@ pub(super) const TARGETS: [Target; 2] = [
 const READ: u64 = 0;
 /// Size of the guest's memory. The input fills its start.
 const MEMORY_BYTES: usize = 4096;
-/// Number of requests from one input at which the device counts as looping.
+/// Maximum number of steps that the device may take after one message. With more, it counts as stuck in a loop.
 const TAKEN_MAX: usize = 1 << 17;
 
 fn conversation() -> Vec<u8> {
@@ -56,7 +56,8 @@ fn conversation() -> Vec<u8> {
     messages.concat()
 }
 
-/// A guest's memory with a request of this kind in each ring: one direct, and one in an indirect table.
+/// Returns guest memory with one virtio-blk request of type `kind` in each ring. The first ring uses direct
+/// descriptors, and the second an indirect table.
 fn memory(kind: u64) -> Vec<u8> {
     let ram = Ram::new(600);
     let header = 560;
@@ -83,7 +84,8 @@ fn memory(kind: u64) -> Vec<u8> {
     ram.0.take()
 }
 
-/// Returns the operations that the device has issued.
+/// Sends the control `messages` to a new device whose guest has this `memory`. Returns the volume operations that the
+/// device has issued.
 fn converse(mut messages: &[u8], memory: &[u8]) -> Vec<VolumeOp> {
     let mut device = Device::new(false);
     let mut ops = Vec::new();

@@ -1,4 +1,5 @@
-//! Checks the promises to remote hosts, from the events of the exports and the committed list of hosts.
+//! Checks the guarantees for remote hosts, using the exports' events and the list of allowed hosts in the metadata. A
+//! *denial* is the revocation of a host's access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,18 +29,19 @@ pub(crate) const PROGRESS: &str = "all hosts are served once everything has heal
 
 /// An export counts as live while its acknowledged reports are at most this far apart.
 const REPORT_GAP_MAX: Duration = Duration::from_secs(2);
-/// Time by which an older report may arrive after a newer one.
+/// Maximum time by which an export's older report may reach the leader after a newer one.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Time for which the leader may still believe in a path that is closed.
+/// Time for which the leader may still consider a path open after it was closed.
 const REPORT_LIFETIME: Duration = Duration::from_secs(7);
 
-/// The life of a path as its export sees it.
+/// The history of one path (a host's connection to an export), as its export sees it.
 #[derive(Default)]
 struct PathRecord {
     host: usize,
     export: usize,
     name: GuestName,
-    /// The time of the last challenge, until the path is served or ceases to be preferred.
+    /// The time of the last challenge, which asks the host to prove that it still uses the path. Cleared when the path
+    /// is served, closed, or no longer preferred.
     challenged_at: Option<Time>,
     first_served_at: Option<Time>,
     closed_at: Option<Time>,
@@ -56,7 +58,7 @@ struct Attempt {
     reserved_since: Option<OpId>,
 }
 
-/// The knowledge about one block. The values of its register and its counter only grow.
+/// The checker's knowledge of one block, which holds a register and a counter (see [`Io`]). Both values only grow.
 #[derive(Clone, Copy, Default)]
 struct Block {
     /// The highest value of the register that was acknowledged or read.
@@ -64,11 +66,12 @@ struct Block {
     /// The highest value of the counter that was acknowledged or read.
     counter: u64,
     last_issued: u64,
-    /// The last value whose write was unfinished when the denial of its host completed.
+    /// The register value of the last write that was still unfinished when its host's denial completed. If a later read
+    /// lacks that value, it must never appear.
     given_up: u64,
 }
 
-/// A period in which an export has reported a host without a gap.
+/// A period in which each of an export's reports to the leader has listed a certain host as connected.
 struct ReportStreak {
     first_acknowledged_at: Time,
     last_sent_at: Time,
@@ -79,20 +82,22 @@ pub(crate) struct Checker {
     paths: Vec<PathRecord>,
     attempts: Vec<Attempt>,
     blocks: [Block; BLOCKS],
-    /// The values of registers that were absent after their host's denial, and so must never appear.
+    /// The register values, by block, that must never appear: each was written by a denied host, and a read after the
+    /// denial did not find it.
     void: BTreeSet<(usize, u64)>,
-    /// The values of counters that a compare-and-write has replaced.
+    /// The counter values, by block, that a successful compare-and-write has replaced. Each may be replaced only once.
     won: BTreeSet<(usize, u64)>,
     target: Target,
     volume: Option<Volume>,
     /// The hosts whose denial is complete, with the volume's generation at that time.
     fenced: BTreeMap<GuestName, Generation>,
-    /// The attempt since which the volume has had hosts without a break, and no evicted guest that may still write.
+    /// The attempt from which on the volume is known to be reserved for hosts: it has had hosts without a break, and no
+    /// evicted guest can still write. `None` while that is not known.
     reserved_since: Option<OpId>,
     claimed_at: BTreeMap<(ClientId, ClaimNumber), Time>,
     streaks: BTreeMap<(usize, GuestName), ReportStreak>,
     pub(crate) timeline: Timeline,
-    /// How often each case has occurred.
+    /// How often each notable case has occurred, by name. The counts show what a run has covered.
     pub(crate) counts: BTreeMap<&'static str, u64>,
     /// The first broken promise, and its evidence.
     pub(crate) violation: Option<(&'static str, String)>,
@@ -207,7 +212,8 @@ impl Checker {
             ExportMessage::Notice(PathNotice::Preferred(false)) => path.challenged_at = None,
             ExportMessage::Closed => {
                 path.closed_at.get_or_insert(now);
-                // The tolerance covers the drift of the export's clock.
+                // Count the close as a timeout if it comes one challenge timeout after the challenge. The tolerance
+                // covers the drift of the export's clock.
                 let is_timeout = |at| now.saturating_since(at).abs_diff(CHALLENGE_TIMEOUT) < CHALLENGE_TIMEOUT / 400;
                 if path.challenged_at.take().is_some_and(is_timeout) {
                     self.count("host-challenge-timeouts");
@@ -217,7 +223,7 @@ impl Checker {
         }
     }
 
-    /// Checks that the sender of the attempt `op` was entitled to its outcome.
+    /// Checks that the host of the attempt `op` was allowed to get this outcome, and that the data is consistent.
     fn check_access(&mut self, now: Time, op: OpId, completion: &Completion, generation: Option<Generation>) {
         let attempt = self.attempts[op.0 as usize];
         let PathRecord { host, name, .. } = self.paths[attempt.path.0 as usize];
@@ -231,7 +237,8 @@ impl Checker {
         if host == INTRUDER && self.reserved_since.is_some() && self.reserved_since == attempt.reserved_since {
             self.fail(NO_INTRUDER, evidence());
         }
-        // A fenced holder may learn late of a write that took effect in time. The current holder has no such excuse.
+        // A superseded holder may report a write as done after the denial, although it took effect before. Under the
+        // generation of the denial or a later one, such a late write is a violation.
         let is_late = self
             .fenced
             .get(&name)
@@ -338,7 +345,8 @@ impl Checker {
         }
     }
 
-    /// Checks that a move strands no host of an export that was live from before the claim until now.
+    /// Checks that a move of the volume to another export leaves no host without a path. That is required only if the
+    /// old export was live from before the new export's claim until now.
     fn check_move(&mut self, now: Time, from: &CurrentGuest, to: &CurrentGuest) {
         self.count("host-moves");
         let claimed_at = self.claimed_at[&(to.last.run, to.last.number)];

@@ -1,5 +1,5 @@
-//! The multipath drivers of all hosts, and the messages in flight on their paths. The owner decides when each message
-//! arrives, and when a host abandons a path.
+//! The multipath drivers of all hosts, and the messages in flight on their paths. The model or simulator that uses them
+//! decides when each message arrives, and when a host abandons a path.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -54,7 +54,8 @@ struct Command {
     attempt: Option<(OpId, SessionId, Time)>,
 }
 
-/// All hosts of one volume. A register has one unfinished write at a time, as under the lock of a cluster file system.
+/// All hosts of one volume. Each register has at most one unfinished write at a time, as if the hosts held a lock of a
+/// cluster file system.
 #[derive(Default)]
 pub(crate) struct Hosts {
     pub(crate) paths: BTreeMap<SessionId, Path>,
@@ -127,8 +128,8 @@ impl Hosts {
         });
     }
 
-    /// Sends the queued commands of `host` on the path that `pick` selects. A host that `ignores_preference` has not
-    /// read the states of its paths yet.
+    /// Sends the queued commands of `host` on the path that `pick` selects. With `ignores_preference` it may use a
+    /// standby path, like a host that has not yet learned which path is preferred.
     pub(crate) fn send(&mut self, now: Time, host: usize, pick: usize, ignores_preference: bool) {
         for command in self
             .commands
@@ -212,7 +213,7 @@ impl Hosts {
         }
     }
 
-    /// Resets all paths to `export`, whose process does not run.
+    /// Closes all paths to `export`, because its process has ended.
     pub(crate) fn reset_paths(&mut self, now: Time, export: usize) {
         for id in self.checker.open_paths(export) {
             self.checker
@@ -222,7 +223,8 @@ impl Hosts {
         }
     }
 
-    /// Checks a newly committed state. A host that has left the list stops retrying, and its registers are unlocked.
+    /// Checks a newly committed metadata state. A host that is no longer on the volume's list stops retrying its
+    /// commands, so that other hosts may write the registers that it was writing.
     pub(crate) fn observe_state(&mut self, now: Time, state: &State, id: VolumeId) {
         self.checker.observe_state(now, state, id);
         for command in std::mem::take(&mut self.commands) {

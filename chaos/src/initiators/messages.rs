@@ -1,4 +1,4 @@
-//! The messages between a host and an export. A path has the id of its session.
+//! The messages between a host and an export. They travel on a *path*, which is identified by the export's session id.
 
 use bytes::Bytes;
 use cairn_client::fencing::api::{Challenge, PathNotice, SessionId};
@@ -28,11 +28,11 @@ pub enum Io {
 pub enum Completion {
     /// The data was written.
     Written,
-    /// The counter had another value.
+    /// The compare-and-write has failed, because the counter did not have the expected value.
     Mismatch,
     /// The values of the register and of the counter, and the block that the content belongs to, unless it is zeroes.
     Read(u64, u64, Option<usize>),
-    /// The host must retry the command.
+    /// The path can't serve the command, so the host must retry it.
     PathError,
     /// The host passes this error to its application.
     Failed(VolumeError),
@@ -54,7 +54,7 @@ pub enum HostMessage {
 /// A message from an export to a host.
 #[derive(Clone, Debug)]
 pub enum ExportMessage {
-    /// The path has a session under this name.
+    /// The export has accepted the path, and knows the host under this guest name.
     Connected(GuestName),
     /// A challenge, or a change of the path's state.
     Notice(PathNotice),
@@ -69,16 +69,18 @@ pub enum ExportMessage {
 pub enum ExportEvent {
     /// The export sends a message on a path.
     Sent(SessionId, ExportMessage),
-    /// An attempt has ended under this generation, even if its path is closed.
+    /// An attempt at a command has ended, under the given generation if there is one. The checker sees this event even
+    /// if the path is already closed.
     Completed(OpId, Completion, Option<Generation>),
     /// The export sends or retries a claim.
     Claimed(ClientId, ClaimNumber),
-    /// The leader has acknowledged the report that was sent at this time with these hosts.
+    /// The leader has acknowledged a report of the export. The fields are the time at which the report was sent, and
+    /// the connected hosts that it listed.
     Reported(Time, Vec<GuestName>),
 }
 
-/// Returns the content of sector `number` with `value`. It is the pattern of guests, with the value as its writer, so
-/// that simulated disks and the checker of snapshots recognise it.
+/// Returns the data that stores `value` in sector `number`. It uses the guests' test pattern with the value as the
+/// writer, so that the simulated disks and the snapshot checker recognise it.
 fn sector(volume: VolumeId, number: u64, value: u64) -> Bytes {
     match Writer::try_from(value).expect("values are small") {
         ZEROES => vec![0; SECTOR_BYTES].into(),

@@ -22,7 +22,7 @@ pub(crate) use self::timeline::SnapshotContent;
 
 /// Number of hosts that the operator may allow.
 pub(crate) const HOSTS: usize = 3;
-/// The index that stands for ordinary guests, which try to use the volume beside the hosts.
+/// The pseudo host index of ordinary guests, which try to use the volume although it is reserved for the hosts.
 pub(crate) const INTRUDER: usize = HOSTS;
 /// Number of blocks whose content is checked.
 pub(crate) const BLOCKS: usize = 8;
@@ -33,7 +33,8 @@ fn nqn_of(host: usize) -> String {
     format!("nqn.2026-01.test:{host}")
 }
 
-/// Returns the operator's next command towards a list with exactly the `wanted` hosts, and `exports` paths.
+/// Returns the operator's next command to bring the volume to exactly the `wanted` allowed hosts and to `exports`
+/// paths, or `None` if no command is needed.
 pub(crate) fn next_command(state: &State, id: VolumeId, wanted: [bool; HOSTS], exports: usize) -> Option<Command> {
     let volume = VolumeRef::Id(id);
     let guests = &state.volumes().get(&id)?.guests;
@@ -49,7 +50,7 @@ pub(crate) fn next_command(state: &State, id: VolumeId, wanted: [bool; HOSTS], e
     let is_held =
         record.holder.as_ref().is_some_and(|it| !it.repair_worker) && record.history.evicted != Some(guests.turn);
     if target.is_none() && (is_held || guests.guest.is_some()) {
-        // An ordinary guest has taken the volume while it had no hosts.
+        // An ordinary guest has taken the volume while it had no hosts, and must be evicted first.
         return Some(
             EvictVolume {
                 volume,

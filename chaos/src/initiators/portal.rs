@@ -51,7 +51,7 @@ struct Controller {
     is_active: bool,
 }
 
-/// Returns the id of the export `index`, which its restarts keep.
+/// Returns the id of the export `index`, which stays the same across its restarts.
 pub(super) fn export_id(index: usize) -> ExportId {
     ExportId([0xe0 + index as u8; 16])
 }
@@ -125,7 +125,8 @@ impl Portal {
         self.controllers.is_empty() && self.intruders.is_empty()
     }
 
-    /// Begins the session of a host, or without a grant that of an ordinary guest.
+    /// Opens a session on `path`, and returns its arrival event for the gate. With a `grant` it is the session of a
+    /// host, and without one that of an ordinary guest.
     pub(crate) fn open(&mut self, path: SessionId, grant: Option<&InitiatorGrant>, turn: GuestTurn) -> Arrival {
         let description = format!("path {}", path.0);
         let name = grant.map_or_else(|| GuestName::of_id(&description), |it| parse_name(&it.guest_id));
@@ -180,7 +181,8 @@ impl Portal {
             .and_modify(|it| it.is_active = it.is_preferred);
     }
 
-    /// Returns the events that `update` causes for the gate. Only a controller can deliver them.
+    /// Returns the events that `update` causes for the gate. There are none while no host is connected, because the
+    /// events reach the gate through a host's controller.
     pub(crate) fn events_of(&self, update: &TargetUpdate) -> Vec<PathEvent> {
         let denied = update.denied.iter().filter(|_| !self.controllers.is_empty());
         let is_in_doubt = !update.is_holder && self.controllers.values().any(|it| it.is_preferred);

@@ -1,8 +1,9 @@
 //! Checks that a snapshot shows the hosts' registers and counters as they were at one instant between its request and
 //! its response.
 //!
-//! These values only grow, so no search is needed. Each value in a snapshot bounds that instant from both sides: it
-//! lies after the value was sent and after each sight of a lower one, and before each sight of a higher one.
+//! These values only grow, so no search is needed. Each value in a snapshot bounds that instant from both sides. The
+//! instant lies after the value was sent, after every observation of a lower value, and before every observation of a
+//! higher one.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -33,7 +34,7 @@ impl SnapshotContent {
     }
 }
 
-/// The evidence that a cell had a value at some instant of a span.
+/// An observation that a register or counter had `value` at some instant within `span`.
 struct Sight {
     cell: Cell,
     value: u64,
@@ -83,7 +84,7 @@ impl Timeline {
     /// Checks `snapshot` against all commands, and against the snapshots that were checked before it.
     ///
     /// # Errors
-    /// The two facts that no instant reconciles.
+    /// Describes two observations that contradict each other, or a value that no host has sent.
     pub(crate) fn check_snapshot(&mut self, snapshot: &SnapshotContent) -> Result<(), String> {
         let mut not_before = vec![(*snapshot.span.start(), "its request".to_string())];
         let mut not_after = vec![(*snapshot.span.end(), "its response".to_string())];
@@ -109,7 +110,7 @@ impl Timeline {
         }
     }
 
-    /// Returns the names of the counted cases that `snapshot` is an instance of.
+    /// Returns the names of the coverage counters that `snapshot` counts for, such as that it was taken during a write.
     pub(crate) fn cases_of(&self, snapshot: &SnapshotContent) -> impl Iterator<Item = &'static str> + use<> {
         let has_data = snapshot.cells().any(|(_, value)| value > 0);
         let meets_write = self.sent.values().any(|at| snapshot.span.contains(at));

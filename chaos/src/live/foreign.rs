@@ -25,7 +25,7 @@ const LINGERING: usize = 120;
 /// Number of concurrent unauthenticated peers. Each opens one connection after another.
 const UNAUTHENTICATED: u64 = 2;
 
-/// Injects the fault once.
+/// Injects the fault `foreign`: garbage from unauthenticated peers at every socket, for [`SPAN`].
 pub(super) fn foreign(run: &mut Run) -> Result<(), Failure> {
     unauthenticated_peers(run, SPAN)
 }
@@ -49,8 +49,8 @@ fn ports(run: &Run, member: &Identity) -> Vec<Port> {
     tcp.into_iter().map(Port::Tcp).chain(inner).chain(exports).collect()
 }
 
-/// A volume for unauthenticated peers that speak NBD. They become its guests, which must not affect the guests of other
-/// volumes.
+/// Name of the volume that unauthenticated NBD peers open. They become its guests, which must not affect the guests of
+/// other volumes.
 const VOLUME: &str = "s";
 const VOLUME_BYTES: &str = "32M";
 

@@ -49,7 +49,7 @@ impl Link {
             return Connection::open(nbd_socket, volume).map(Link::Nbd);
         }
         let socket = export_dir(nbd_socket).join(format!("vhost/{volume}.sock"));
-        // libblkio would wait for a frozen export for ever.
+        // Connect on another thread with a timeout, because libblkio would wait forever for a frozen export.
         let (sender, connected) = std::sync::mpsc::channel();
         std::thread::spawn(move || drop(sender.send(Client::connect(&socket, 1, DEPTH, SLOT_BYTES))));
         let client = connected.recv_timeout(CONNECT_BOUND).map_err(io::Error::other)?;
@@ -80,7 +80,8 @@ impl Link {
         Ok(slot as u64)
     }
 
-    /// One reply, or `None` if none has come within `bound`. vhost-user does not notice that its export has died.
+    /// Returns one reply, or `None` if none has come within `bound`. Over vhost-user, a dead export causes no error,
+    /// only missing replies.
     pub(super) fn poll(&mut self, bound: Duration) -> io::Result<Option<Reply>> {
         let ring = match self {
             Link::Nbd(connection) => return connection.poll(bound),

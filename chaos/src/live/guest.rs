@@ -42,7 +42,7 @@ const LONG_REGION: u64 = REQUEST_BLOCKS_MAX;
 pub struct Disk {
     /// The volume's id in the history.
     pub volume: VolumeId,
-    /// The export's name.
+    /// The name under which the guest opens the volume at the export.
     pub name: String,
     /// The block ranges in use, as first block and count. The last range is for long operations.
     pub regions: Vec<(u64, u64)>,
@@ -106,7 +106,7 @@ struct Shared {
     done: AtomicU64,
     /// Number of connections established.
     connections: AtomicU64,
-    /// The connection has ended, though the guest may not have noticed.
+    /// Set from outside to make the guest reconnect, because its connection has ended without the guest noticing.
     is_cut: AtomicBool,
     /// The guest does not reconnect after it loses its connection.
     once: bool,
@@ -318,7 +318,8 @@ impl Worker {
     fn turn(&mut self) -> io::Result<()> {
         let link = self.link.as_mut().expect("connected before");
         let has_moved = !self.shared.once && self.shared.place().session != link.session;
-        // Guests are idle when they are moved. So an export that still owes replies over vhost-user has died.
+        // Guests are idle when they are moved on purpose. So if the session has changed while vhost-user requests are
+        // in flight, the export has died and their replies will never come.
         let is_vhost = self.shared.frontend == Frontend::VhostUser;
         if has_moved && (is_vhost || link.under_way.is_empty()) {
             // Disconnect cleanly, so that the export releases the volume. This may fail if the export is gone.
@@ -327,8 +328,8 @@ impl Worker {
         }
         while !has_moved && self.shared.is(Phase::Run) && link.under_way.len() < DEPTH && self.due <= Instant::now() {
             let mut plan = Plan::draw(&mut self.rng, &self.shared.disk);
-            // A guest that first reads the start of the disk may only be probing, beside another holder. These guests
-            // must attach the volume.
+            // The first request on a connection must make the export attach the volume. A flush, or a read at the start
+            // of the disk, might be served as a probe without an attachment, so draw again.
             let may_look = |plan: Plan| plan.kind == OpKind::Other || plan.kind == OpKind::Read && plan.place.0 == 0;
             while (link.is_new && may_look(plan)) || (is_vhost && plan.command == Command::Flush) {
                 plan = Plan::draw(&mut self.rng, &self.shared.disk);
@@ -342,7 +343,7 @@ impl Worker {
             self.due = self.due.max(Instant::now() - PACE) + self.rng.spread(PACE);
             self.waits_since.get_or_insert_with(Instant::now);
             let sent = plan.submit(volume, number, &mut link.connection);
-            // The request may have been sent although the call failed.
+            // Track the request even if the call failed, because it may have been sent anyway.
             link.under_way
                 .insert(sent.as_ref().copied().unwrap_or(u64::MAX), number);
             sent?;
@@ -381,7 +382,8 @@ impl Plan {
         let per_block = SECTORS_PER_BLOCK as u64;
         let (long, short) = disk.regions.split_last().expect("a disk has regions");
         let is_long = rng.permille(8);
-        // Single blocks among the data of long writes age the devices, so that blocks return to their homes.
+        // Some requests overwrite single blocks within the data of long writes. That fragments the devices, and so
+        // makes the store move such blocks back among their neighbours (to their *homes*).
         let is_ageing = !is_long && rng.permille(200);
         let (first, count) = if is_long || is_ageing { *long } else { *rng.pick(short) };
         let short_max = if is_ageing { 1 } else { BLOCKS_MAX.min(count) };
@@ -434,7 +436,7 @@ pub type Held = BTreeMap<(VolumeId, u64), BlockContent>;
 /// first reply.
 ///
 /// # Errors
-/// It can't be read within `bound`, or an answer is an error.
+/// The disk can't be read within `bound`, or a read fails.
 pub fn sweep(
     disk: &Disk,
     ledger: &Ledger,

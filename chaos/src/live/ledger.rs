@@ -107,7 +107,8 @@ impl Ledger {
         self.lock().layouts.insert(volume, layout);
     }
 
-    /// Records that `session` is one attachment, newer than all sessions with lower numbers.
+    /// Records that `session` has attached. Each session is one attachment, and its number serves as its generation, so
+    /// higher numbers are newer.
     pub fn attached(&self, session: u32) {
         self.lock().history.attached(session, generation(session));
     }

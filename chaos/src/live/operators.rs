@@ -26,8 +26,8 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, fill, writer_of};
 
 /// Timeout of one step, which allows for a missing server.
 const STEP_BOUND: Duration = Duration::from_secs(60);
-/// Timeout for all volumes to regain all replicas while all nodes are up. It includes a minute for a holder that may
-/// have died.
+/// Timeout for all volumes to regain all replicas while all nodes are up. It includes a minute in which the cluster
+/// waits for a holder that may have died.
 const WHOLE_BOUND: Duration = Duration::from_secs(120);
 /// Delay before a command is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -68,10 +68,11 @@ pub enum Step {
     Trim(u64, u64),
     /// Reads all blocks.
     Read(u64),
-    /// Kills a storage node unless another is down, or restarts it. A node is killed only when all replicas are in
-    /// sync.
+    /// Restarts this storage node if it is down. Otherwise kills it once all replicas are in sync, unless another node
+    /// is down.
     Node(u8),
-    /// Kills the metadata server with this index, unless another is down or too few would be left, or restarts it.
+    /// Restarts the metadata server with this index if it is down. Otherwise kills it, unless another is down or no
+    /// majority would be left.
     Meta(u8),
     /// Adds a metadata server, unless the maximum is reached or one is down.
     AddMeta,
@@ -479,7 +480,7 @@ impl World {
         let name = name(volume);
         let size = bytes.to_string();
         let exists = self.volumes.contains_key(&volume);
-        // The leader may not know yet that a restarted node is back.
+        // Retry a refusal while all nodes are up, because the leader may not know yet that a restarted node is back.
         let retried: &[i32] = if exists || self.node_is_away() { &[] } else { &[REFUSED] };
         let (said, is_repeated) = self.ask_noting(&["volume", "create", &name, &size], retried)?;
         match said.code {
@@ -491,7 +492,8 @@ impl World {
                 Ok(())
             }
             Some(EXISTS) if exists => Ok(()),
-            // A second node may still count as unresponsive, and one node is no write quorum.
+            // With one node down, a refusal is valid: a second node may still count as unresponsive, and the remaining
+            // one is no write quorum.
             Some(REFUSED) if !exists && self.node_is_away() => Ok(()),
             code => Err(wrong(format!(
                 "creating {name}, which {}, ended with {code:?}: {}",

@@ -20,7 +20,8 @@ pub struct Hunt {
     pub shows_as: &'static [FailureKind],
 }
 
-/// Maximum time to search for a bug. `generation-ignored` shows in about one of seven rounds of 10 s.
+/// Maximum time to search for a bug. It is long because `generation-ignored` is detected in only about one of seven
+/// rounds of 10 s.
 pub const BOUND: Duration = Duration::from_secs(720);
 /// Time for which the same faults run against a program without the bug.
 pub const SOUND: Duration = Duration::from_secs(90);

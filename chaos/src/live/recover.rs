@@ -19,7 +19,7 @@ use super::steps::{PAUSE_MAX, before};
 
 /// The size of a new volume, and what a volume grows by.
 const STEP_BYTES: u64 = 64 << 20;
-/// Rounds that add a volume. More of them would fill the devices.
+/// Number of rounds that add a volume. Later rounds add none, because the devices would fill up.
 const ADDING_ROUNDS_MAX: usize = 6;
 /// Interval between two polls of the cluster.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
@@ -53,7 +53,7 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
             snapshots = lose_and_recover(run, round, source)?;
             Ok(())
         })?;
-        // A new holder depends entirely on the recovered metadata.
+        // Restart an export, because the new holder can rely on nothing but the recovered metadata.
         run.step("kill-export", None, |run| {
             run.kill(&[Part::Export(EXPORT)]);
             run.start(Part::Export(EXPORT))?;
@@ -64,7 +64,8 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
     Ok(())
 }
 
-/// Returns the contents of snapshots and clones from before the loss.
+/// Runs one round: loses all metadata, and recovers it from `source`. Returns the contents of the snapshots and clones
+/// from before the loss.
 fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<Vec<String>, Failure> {
     let backup = run.cluster.dir().join(format!("backup-{round}")).display().to_string();
     command(run, &["meta", "backup", &backup])?;
@@ -75,7 +76,8 @@ fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<Vec<S
     let snapshots = recovered::contents(run)?;
     before(run)?;
     let known = volumes(run)?;
-    // A backup knows the credential of a node, so that node can return after the recovery.
+    // In a recovery from a backup, also keep one node down. The backup has that node's credential, so the node can
+    // return after the recovery.
     let absent = (source == Source::Backup).then_some(Part::Node(1));
     let lost: Vec<Part> = run.cluster.metas().chain(absent).collect();
     run.kill(&lost);
@@ -152,7 +154,9 @@ fn status(run: &mut Run) -> Result<Value, Failure> {
     Ok(status)
 }
 
-/// Meta compares a late replica with what the first recovery found. After a later one it asks the operator about each.
+/// Discards the replicas that a returning node has, and that meta reports as possibly newer than the recovered state.
+/// After a cluster's first recovery meta can tell that such a replica is outdated, but after a later one it asks the
+/// operator.
 fn discard_late_copies(run: &mut Run) -> Result<(), Failure> {
     let status = status(run)?;
     for volume in status["volumes"]
@@ -166,7 +170,7 @@ fn discard_late_copies(run: &mut Run) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Ends the recovery, and gives up the absent node.
+/// Finishes the recovery, and declares the device of the `absent` node lost.
 fn finish(run: &mut Run, absent: Option<Part>) -> Result<(), Failure> {
     let status = status(run)?;
     let missing = status["missing_devices"].as_array().into_iter().flatten();
@@ -185,8 +189,8 @@ fn finish(run: &mut Run, absent: Option<Part>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Restarts the lost servers, which are a majority of the old cluster. Once they have stopped serving, they rejoin with
-/// empty directories.
+/// Restarts the two lost metadata servers with their old directories. Although they are a majority of the old cluster,
+/// they must stop serving. Then restarts them with empty directories, so that they join the recovered cluster.
 fn replace_peers(run: &mut Run, round: usize) -> Result<(), Failure> {
     let peers: Vec<Part> = run.cluster.metas().filter(|meta| *meta != FIRST).collect();
     run.start_all(&peers)?;

@@ -31,7 +31,7 @@ pub(super) fn prepare(options: &mut RunOptions) {
 
 /// Replaces the KEK repeatedly.
 pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Failure> {
-    // The number of rekeys that can still be undone is limited for each volume.
+    // Let old rekeys expire quickly, because each volume may have only a limited number that can still be undone.
     let set = run.cluster.ask(&["setting", "set", "trash-keep", "10s"]);
     if !set.is_success() {
         let message = format!("the setting trash-keep can't be changed: {}", set.err.trim());
@@ -44,7 +44,7 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
             run.wait_answers()?;
             run.move_guests(1, 1)
         })?;
-        // The node misses writes, and gets them as ciphertext.
+        // Kill a node too, so that it misses writes and later receives them as encrypted copies.
         run.step("kill-export-and-node", None, |run| {
             let export = Part::Export(2);
             let node = Part::Node(1 + (round % 3) as u8);

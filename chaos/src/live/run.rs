@@ -360,7 +360,8 @@ impl Run {
         Ok(disk)
     }
 
-    /// The first disk has only NBD. Each other disk has one connection over vhost-user too.
+    /// Starts the guests of all disks. The first disk is accessed only over NBD. Each other disk has one connection
+    /// over NBD and one over vhost-user.
     fn add_guests(&mut self) -> Result<(), Failure> {
         for (index, (disk, export)) in self.disks.iter().enumerate() {
             for k in 0..GUESTS_PER_DISK {
@@ -437,7 +438,7 @@ impl Run {
         self.sessions
     }
 
-    /// Starts a part.
+    /// Starts the process `part`. An export gets a new session number, because it attaches its volumes anew.
     pub fn start(&mut self, part: Part) -> Result<(), Failure> {
         if let Part::Export(export) = part
             && let Some(place) = self.places.get(&export)
@@ -451,7 +452,7 @@ impl Run {
         Ok(())
     }
 
-    /// A new process takes an export over. No connection over NBD may break.
+    /// Replaces an export by a new process that takes over its connections. Fails if an NBD connection breaks.
     pub fn take_over(&mut self, export: u8) -> Result<(), Failure> {
         let connections = |run: &Run| -> u64 {
             let over_nbd = run.guests.iter().filter(|guest| guest.frontend() == Frontend::Nbd);
@@ -613,7 +614,8 @@ impl Run {
                 .guests
                 .iter()
                 .zip(&before)
-                // Requests that were already in flight may have completed before the fault ended.
+                // Require several replies, because the first ones may belong to requests that were in flight before the
+                // fault ended.
                 .filter(|(guest, before)| guest.done() < **before + 8)
                 .map(|(guest, _)| guest.disk().name.as_str())
                 .collect();

@@ -32,14 +32,15 @@ pub struct Fault {
     /// Maximum stall of a guest; `None` if the fault removes the quorum.
     pub stall_max: Option<Duration>,
     inject: fn(&mut Run) -> Result<(), Failure>,
-    /// The setup that the fault requires, beyond that of its layer.
+    /// The setup that the fault requires in addition to the usual one: shims for disk faults, and proxies for network
+    /// faults.
     needs: Needs,
 }
 
 /// The cluster setup that a fault requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Needs {
-    /// Nothing beyond the setup of the fault's layer.
+    /// Only what the fault's layer in the catalogue implies: shims for a disk fault, and proxies for a network fault.
     Layer,
     /// Processes in network namespaces.
     Namespaces,
@@ -266,7 +267,7 @@ fn freeze_node(run: &mut Run, span: Duration) -> Result<(), Failure> {
 }
 
 fn freeze_meta(run: &mut Run, span: Duration) -> Result<(), Failure> {
-    // A frozen leader is the harder case: it believes for a moment that it still leads.
+    // Freeze the leader, which is the harder case: when it resumes, it briefly believes that it still leads.
     let leader = leader(run)?;
     freeze_for(run, leader, span)
 }
@@ -329,7 +330,7 @@ fn take_over_again(run: &mut Run) -> Result<(), Failure> {
             Part::Export(k) => run.cluster.socket(k),
             _ => unreachable!("exports are exports"),
         };
-        // The guests make the export attach as soon as it listens.
+        // Wait until the export listens. The guests then make it attach, so the kill tends to interrupt an attach.
         wait_until(LEADER_BOUND, || {
             std::os::unix::net::UnixStream::connect(&socket).is_ok()
         });

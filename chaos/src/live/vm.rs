@@ -30,10 +30,11 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of console lines that a failure includes.
 const TAIL_LINES: usize = 30;
 
-/// Makes the file system.
+/// Guest script that creates the file system.
 const MAKE: &str = "must /sbin/mke2fs -q -F -t ext4 /dev/vda\n";
 
-/// Writes files and keeps the newest thirty. Prints a line when a file is durable, and when it is deleted.
+/// Guest script that writes files and keeps the newest thirty. It prints a line when a file is durable, and before it
+/// deletes one.
 const WORKLOAD: &str = r#"
 must mount -t ext4 /dev/vda /mnt
 for file in /mnt/b*; do [ -e $file ] && say "gone ${file#/mnt/}"; done
@@ -51,7 +52,7 @@ while [ $i -lt 100000 ]; do
 done
 "#;
 
-/// Verifies all files that were reported as durable.
+/// Guest script that verifies all files that were reported as durable, and checks the file system.
 const CHECK: &str = r#"
 must mount -t ext4 /dev/vda /mnt
 if [ -s /sums ]; then
@@ -249,7 +250,7 @@ impl Vm {
             self.poll()?;
             std::thread::sleep(Duration::from_millis(100));
         }
-        // The next machine has started its workload, which is not needed.
+        // After the check, `poll` has booted another machine for the workload. Stop it, because the run is over.
         self.machine = None;
         Ok(())
     }
@@ -264,7 +265,8 @@ pub(super) fn drive(socket: &Path, volume: &str) -> String {
     )
 }
 
-/// Attaches a volume as a disk over vhost-user, at an export that may still be starting.
+/// Attaches a volume as a vhost-user disk, retrying while the export is still starting. Returns the drive with which a
+/// VM is booted.
 pub(super) fn attach(cluster: &Cluster, export: u8, volume: &str) -> Result<String, Failure> {
     let dir = export_dir(&cluster.socket(export)).display().to_string();
     let path = wait_for(READY_BOUND, || {

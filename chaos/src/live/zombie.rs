@@ -61,7 +61,8 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     run.cluster.start(old)?;
     let session = run.next_session();
     let seed = run.rng.word();
-    // All guests are threads of this process, so the old one needs an ID to have a name of its own.
+    // An export tells local guests apart by their process, and all guests here are threads of one process. So give the
+    // old guest an explicit ID, as a suffix of the volume's name.
     let old_disk = Disk {
         name: format!("{NAME}:{session}"),
         ..disk.clone()
@@ -80,7 +81,8 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     wait_done(&old_guests, 50, "the first holder")?;
 
     if is_frozen {
-        // One guest is in mid-write. The other one's requests wait in the socket, and are sent when the export resumes.
+        // Freeze the export while one guest is in mid-write. The other guest sends its requests only after the freeze,
+        // so they wait in the socket until the export resumes.
         pause(&old_guests[1..])?;
         run.freeze(old);
         old_guests[1].resume();
@@ -118,7 +120,8 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     let fenced: u64 = old_guests.iter().map(Guest::done).sum();
     run.load(AFTERLIFE / 3)?;
     let later: u64 = old_guests.iter().map(Guest::done).sum();
-    // Reads of current data would be allowed, but a fenced holder cannot know for seconds that its data is current.
+    // By now the old holder must complete nothing at all. A read of current data would be allowed, but seconds after
+    // being fenced the holder can't know that its data is current.
     if later != fenced {
         let words = format!(
             "{} operations of a fenced holder were done seconds after the take-over",
@@ -128,7 +131,7 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     }
     pause(&old_guests)?;
     pause(&new_guests)?;
-    // The old guests are still connected, so they have not disconnected cleanly.
+    // Kill the old export while its guests are still connected. A clean disconnect would let them use the disk again.
     run.kill(&[old]);
     come_back(run, &old_disk.name)
 }

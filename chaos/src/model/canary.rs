@@ -10,7 +10,7 @@ use super::search::{Bounds, Found, search};
 use super::state::State;
 use super::step::{Action, Fate, Model};
 
-/// Device a, in scripts.
+/// Device a, for use in the scripts below.
 const A: u8 = 0;
 /// Device b.
 const B: u8 = 1;
@@ -25,7 +25,8 @@ pub struct Canary {
     pub rule: Rule,
     /// The scope of the search.
     pub scope: Scope,
-    /// A script of first steps. The search covers all states that can follow it.
+    /// A script that takes the first steps, so that the search starts closer to the violation. The search covers all
+    /// states that can follow the script.
     pub begin: Option<fn(&mut Script)>,
     /// Whether a search without that script also finds the violation in a reasonable time.
     pub from_start: bool,
@@ -266,26 +267,31 @@ fn begin_of(rule: Rule) -> Option<fn(&mut Script)> {
     }
 }
 
-/// h2 has sealed all, and ejected b and c, which h1 knows as members.
+/// Scripts a state in which the first holder (h1) has an outdated group map: the second holder has sealed all members,
+/// admitted the spare, and ejected b and c, which h1 still regards as members.
 fn two_members_are_replaced(script: &mut Script) {
     script.attach(2, &[A, B, C]).eject(2, B);
     script.invite(2, D).exchange(2, &[D]).admit(2, D);
     script.eject(2, C);
 }
 
-/// Under I = {a,b}, h2 has sealed b only, and admits the spare in the place of a, which never hears of it.
+/// Scripts a state in which the second holder has sealed only b of the in-sync members a and b. The holder then admits
+/// the spare as a stand-in for a, and a never learns of the new generation.
 fn a_member_is_left_for_the_spare(script: &mut Script) {
     script.attach(2, &[B]).invite(2, D);
     script.act(Action::Settle(2)).exchange(2, &[D]).admit(2, D);
 }
 
-/// h2 wants to take a write from d, and h3 takes over.
+/// Scripts a state in which a resync copy of the second holder is still in flight when the third holder takes over. The
+/// copy would undo a write on the spare.
 fn a_resync_copy_of_an_older_base_is_under_way(script: &mut Script) {
     the_spare_has_a_write_to_lose(script, Fate::Heard);
     script.attach(3, &[A, B, C, D]);
 }
 
-/// A write of h1 is on c and on the joining d. h2 ignores c, and d answers its join.
+/// Scripts a state in which the spare has a write that a resync copy must undo. The first holder's write reaches only c
+/// and the joining spare. The second holder ignores c, and sends the spare a join, whose response has the fate
+/// `answer`.
 fn the_spare_has_a_write_to_lose(script: &mut Script, answer: Fate) {
     script.invite(1, D).exchange(1, &[D]).write(1, 0, &[C, D]);
     script.attach(2, &[A, B]).act(Action::Settle(2));

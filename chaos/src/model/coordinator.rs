@@ -28,7 +28,8 @@ impl Holder {
         self.counted().has(device) && (0..BLOCKS).all(|b| known[b].holds(self.newest[b].version()))
     }
 
-    /// Whether nothing can raise the base any more, because each member of `I` has responded or is ignored.
+    /// Whether the base (the newest version of each block among the compared members) is final. That is so once the
+    /// holder serves, or once each in-sync member has responded or is ignored.
     pub fn is_settled(&self) -> bool {
         self.phase == Phase::Serving || self.config.insync.minus(self.sealed).minus(self.ignored).is_empty()
     }
@@ -53,9 +54,9 @@ impl Holder {
 
     /// Records the state of a block that a device has reported. Responses may arrive in any order.
     ///
-    /// What a member of `I` holds only grows while this holder has it sealed. A joiner may be taken back, by resync
-    /// copies, to an older version of a lower generation: there the last word counts, and if that was an outdated one,
-    /// the copy is sent again.
+    /// The versions on an in-sync member only grow while this holder has it sealed, so a report of an older version is
+    /// outdated and is ignored. On a joining member, a resync copy may replace a version of an earlier generation by an
+    /// older one. In that case the latest report counts, and if that report was outdated, the copy is sent again.
     fn learn(&mut self, g: u8, device: u8, block: usize, cell: Cell) {
         let known = &mut self.known[device as usize][block];
         let older = known.is_known() && cell.version() < known.version();
@@ -107,7 +108,8 @@ impl Holder {
         !self.is_equal(device) && (copied || !rules.has(Rule::CopyFirst))
     }
 
-    /// Whether all members of `I` that have responded are equal. Until the base is settled, others may still raise it.
+    /// Whether the attachment is complete, and all in-sync members that have responded hold the base. Until the base is
+    /// settled, a member that responds later may still raise it.
     fn is_level(&self) -> bool {
         let counted = self.counted();
         self.complete && counted == counted.filter(|d| self.is_equal(d))
@@ -178,8 +180,9 @@ impl State {
         self.settle(rules, g)
     }
 
-    /// Lets holder `g` do all that its knowledge allows, in one step. Separate steps would add no behaviour that the
-    /// delays of the network do not already cause.
+    /// Lets holder `g` do everything that the responses so far allow: reconcile, complete operations, and resync
+    /// joining members. This is a single step, because separate steps would add no behaviour that network delays do not
+    /// already cause.
     pub fn settle(&mut self, rules: Rules, g: u8) -> Option<Broken> {
         let mut broken = None;
         if self.holder(g).phase == Phase::Attaching {
@@ -295,9 +298,9 @@ impl State {
     /// Brings the joining members up to date: first they adopt the generation, then they get the blocks that differ
     /// (rule 21).
     ///
-    /// A resync copy may take a device back to an older version, if the local one is of a lower generation. So a second
-    /// copy for the same block must never be older than the first: until I/O is served there must be one base only.
-    /// Repair copies go to a joiner before that.
+    /// A resync copy may replace a version of an earlier generation by an older one. A delayed resync copy could
+    /// therefore undo a later copy of a newer base. So resync copies are sent only once the base is final, and until
+    /// then a joining member gets repair copies.
     fn resync(&mut self, rules: Rules, g: u8) {
         let holder = self.holder(g);
         if !holder.complete || !matches!(holder.phase, Phase::Attaching | Phase::Serving) {

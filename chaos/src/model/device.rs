@@ -91,7 +91,7 @@ impl Device {
         }
     }
 
-    /// Rule 3: makes a higher generation durable.
+    /// Adopts generation `g` if it is higher than the device's own, and makes it durable (rule 3).
     pub fn adopt(&mut self, rules: Rules, g: u8) {
         self.seal = self.seal.max(g);
         if rules.has(Rule::SealDurable) {
@@ -165,8 +165,8 @@ impl Device {
         self.cells_on_disk = self.cells;
     }
 
-    /// Drops the replica, which the configuration `epoch` does not need. The generation belongs to the volume, and
-    /// stays.
+    /// Drops the replica, because the device is no member of the configuration `epoch`. The device keeps the
+    /// generation, which belongs to the volume rather than to the replica, so that it still refuses old holders.
     pub fn forget(&mut self, rules: Rules, epoch: u8) {
         let (seal, epoch) = if rules.has(Rule::KeepGeneration) {
             (self.seal, epoch)

@@ -57,7 +57,7 @@ pub enum Message {
         /// The new state of the block.
         cell: Cell,
     },
-    /// Rule 9: a repair copy, applied if it is newer.
+    /// A repair copy, which the device applies only if it is newer than the stored block (rule 9).
     Repair {
         /// The sending holder.
         holder: u8,
@@ -68,7 +68,8 @@ pub enum Message {
         /// The copied state of the block.
         cell: Cell,
     },
-    /// Rule 21: a resync copy, applied if the local generation is lower or the version newer.
+    /// A resync copy for a joining member (rule 21). The device applies it if the stored block is from an earlier
+    /// generation than the holder's, or is older than the copy.
     Resync {
         /// The sending holder.
         holder: u8,
@@ -96,7 +97,7 @@ pub enum Message {
         holder: u8,
         /// The receiving device.
         device: u8,
-        /// The new floor.
+        /// The new floor: the version up to which tombstones are dropped.
         floor: Version,
         /// The epoch of the configuration whose members all have everything up to the floor.
         epoch: u8,

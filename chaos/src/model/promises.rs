@@ -23,7 +23,8 @@ pub enum Broken {
         /// The newest version that was completed before the read began.
         seen: Version,
     },
-    /// Promise 2: a write that an older attachment had left open took effect after a newer one had completed something.
+    /// Promise 2: an unacknowledged write of an older attachment became visible after a newer attachment had completed
+    /// an operation on the block.
     Surfaced {
         /// The block that was read.
         block: u8,
@@ -39,14 +40,15 @@ pub enum Broken {
         /// The version of the write.
         version: Version,
     },
-    /// Promise 4: with one member dead, a holder that serves could not go on.
+    /// Promise 4: if one particular member died, the serving holder could no longer read or write.
     Stuck {
         /// The holder that is stuck.
         holder: u8,
         /// The member whose death would stop the holder.
         dead: u8,
     },
-    /// Promise 4: with one member dead at most, and all else well, a holder could not complete its operations.
+    /// Promise 4: a holder could not complete its operations, although at most one member was dead and there was no
+    /// other fault.
     Stalled {
         /// The holder that has stalled.
         holder: u8,
@@ -123,8 +125,9 @@ impl fmt::Display for Broken {
 }
 
 impl State {
-    /// Returns the version of the write that has produced the content of `cell`. An absent block may be reported with
-    /// the floor, which is another block's version. Its content then stems from the newest discard up to that floor.
+    /// Returns the version of the write that has produced the content of `cell`. A device may report an absent block
+    /// with its floor as the version, and the floor may be the version of another block's discard. The content then
+    /// stems from the newest discard of `block` up to that floor.
     pub fn worth(&self, block: u8, cell: Cell) -> Version {
         if !cell.is_absent() {
             return cell.version();
@@ -174,14 +177,16 @@ impl State {
         late.then_some(Broken::AcknowledgedLate { holder: g, version })
     }
 
-    /// Records and checks the result of a read. `seen` and `top` are the values from the start of the read.
+    /// Records and checks the result of a read. `seen` and `top` are the newest completed version of the block, and the
+    /// highest generation that had completed an operation on it, when the read began.
     pub fn returned(&mut self, g: u8, block: u8, cell: Cell, seen: Version, top: u8) -> Option<Broken> {
         self.completed(g, block, self.found(block, cell, seen));
         self.judge_read(block, cell, seen, top)
     }
 
     fn found(&self, block: u8, cell: Cell, seen: Version) -> Version {
-        // If the block was absent before, nothing shows which discard has made it so.
+        // All discards leave the same content. If the block was already absent, the read can't show which discard it
+        // has seen, so it counts as having seen `seen`.
         let is_as_before = cell.is_absent() && (seen == Version::ZERO || self.is_discard(block, seen));
         if is_as_before { seen } else { self.worth(block, cell) }
     }

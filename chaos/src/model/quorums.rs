@@ -89,12 +89,12 @@ pub const RULES: &[(Rule, &str, &str)] = &[
 /// Version of a write: its generation and its sequence number.
 type Version = (usize, u32);
 
-/// The part of a volume's record that meta sends to holders.
+/// The quorum settings in a volume's record, which meta sends to holders.
 #[derive(Clone, Copy)]
 struct Policy {
     revision: u32,
     quorums: Quorums,
-    /// The write quorum in the descriptor.
+    /// The write quorum in the volume's descriptor, which devices store for a recovery of the metadata.
     described_quorum: u8,
     is_announced: bool,
 }
@@ -130,7 +130,7 @@ struct World {
     policies: Vec<(Policy, usize)>,
     /// Generation and revision of each confirmation that may still arrive.
     confirmations: Vec<(usize, u32)>,
-    /// The guaranteed quorum with which a running probe has started.
+    /// The write quorum that a running probe assumes: the guaranteed quorum at the time when the probe started.
     probe_quorum: u8,
     devices: [Device; DEVICES],
     holders: Vec<Holder>,
@@ -243,7 +243,7 @@ impl World {
         }
     }
 
-    /// The metadata is recovered from a current backup, which may know more than any device.
+    /// Recovers the metadata from an up-to-date backup, which may contain a change that no device has heard of.
     fn recover(&mut self) {
         self.story.push("the metadata is recovered".to_string());
         self.guaranteed = self.described_quorum();
@@ -290,7 +290,7 @@ impl World {
         });
     }
 
-    /// Draws the members that respond to a request of `generation`.
+    /// Picks at random the members that receive and accept a request of the holder with this `generation`.
     fn responding(&self, rng: &mut Rng, generation: usize) -> Set {
         let members = self.holders[generation].in_sync;
         let reached = if rng.chance(1, 3) {
@@ -482,7 +482,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns `harm` after the last steps that led to it.
+    /// Returns an error message that lists the last steps of the walk, followed by the violation `harm`.
     fn harm(&self, harm: &str) -> String {
         let steps = &self.story[self.story.len().saturating_sub(8)..];
         format!("{}: {harm}", steps.join(", "))
@@ -496,7 +496,8 @@ fn names(members: Set) -> String {
     )
 }
 
-/// Takes a random walk for each seed. Returns the first seed that does harm, and the harm.
+/// Takes a random walk for each seed. Returns the first seed that violates an invariant, with a description of the
+/// violation.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<(u64, String)> {
     seeds.into_iter().find_map(|seed| {
         let mut rng = Rng::stream(seed, "quorums");

@@ -27,30 +27,32 @@ pub struct Scope {
     pub discards: bool,
     /// Whether holders read, and how their reads are validated.
     pub reads: Reads,
-    /// Holders read ahead.
+    /// Whether holders read blocks ahead, and serve later reads from that data (rule 67).
     pub reads_ahead: bool,
-    /// Holders read and write before the members are equal.
+    /// Whether holders serve reads and writes early, before the members are equal (rule 69).
     pub early: bool,
     /// Number of holders, including the first, which serves from the start.
     pub holders: u8,
     /// Maximum number of configuration changes.
     pub changes: u8,
-    /// Members are ejected.
+    /// Whether holders may eject members.
     pub ejects: bool,
-    /// Members join and are admitted.
+    /// Whether devices may join the group, and be admitted as in-sync members.
     pub joins: bool,
     /// Maximum number of delayed responses at one time.
     pub late: u8,
-    /// Holders release their attachment in order.
+    /// Whether holders may release their attachment cleanly.
     pub releases: bool,
-    /// Devices outside the group drop their replica.
+    /// Whether devices that are no longer members may drop their replica.
     pub forgets: bool,
-    /// Whether holders learn that they are refused, and stop. To all others that looks like a holder that never acts
-    /// again, so large scopes omit it.
+    /// Whether a holder may learn that a device has refused its generation, and stop. To the other participants that
+    /// looks like a holder that never acts again, which a search covers anyway. So exhaustive searches omit it, and
+    /// only random walks enable it.
     pub refusals: bool,
 }
 
-/// The scopes that are searched completely before a change lands. Together they take a few minutes.
+/// The scopes that are searched exhaustively before a code change is merged, each with its description. Together they
+/// take a few minutes.
 pub const SCOPES: &[(Scope, &str)] = &[
     (
         Scope {

@@ -31,7 +31,8 @@ impl Script {
     ///
     /// # Panics
     ///
-    /// If it can't happen now, or breaks a promise: then the script is wrong.
+    /// Panics if `action` is impossible in the current state, changes nothing, or violates an invariant. Each of these
+    /// means that the script is wrong.
     pub fn act(&mut self, action: Action) -> &mut Script {
         let mut actions = Vec::new();
         self.model.actions(&self.state, &mut actions);
@@ -65,35 +66,35 @@ impl Script {
         }
     }
 
-    /// A holder starts, and these devices seal.
+    /// Lets `holder` acquire its generation, read the group map, and seal `devices`.
     pub fn attach(&mut self, holder: u8, devices: &[u8]) -> &mut Script {
         self.act(Action::Grant(holder)).act(Action::ReadMap(holder));
         self.exchange(holder, devices)
     }
 
-    /// Meta commits what the holder has proposed.
+    /// Lets meta commit the pending proposal of `holder`. If `heard` is true, the holder learns of the commit at once.
     pub fn commit(&mut self, holder: u8, heard: bool) -> &mut Script {
         let proposals = |message: &Message| message.end() == End::Meta && message.holder() == holder;
         let proposal = self.state.net.iter().find(proposals).expect("something is proposed");
         self.act(Action::Commit { proposal, heard })
     }
 
-    /// A holder ejects a member.
+    /// Lets `holder` eject `device`, and commits that change.
     pub fn eject(&mut self, holder: u8, device: u8) -> &mut Script {
         self.act(Action::Eject { holder, device }).commit(holder, true)
     }
 
-    /// A holder has a device join.
+    /// Lets `holder` make `device` a joining member, and commits that change.
     pub fn invite(&mut self, holder: u8, device: u8) -> &mut Script {
         self.act(Action::Invite { holder, device }).commit(holder, true)
     }
 
-    /// A holder admits a joiner.
+    /// Lets `holder` admit the joining `device` as an in-sync member, and commits that change.
     pub fn admit(&mut self, holder: u8, device: u8) -> &mut Script {
         self.act(Action::Admit { holder, device }).commit(holder, true)
     }
 
-    /// A holder writes a block, and these devices get it.
+    /// Lets `holder` write `block`, and delivers the write to `devices` only.
     pub fn write(&mut self, holder: u8, block: u8, devices: &[u8]) -> &mut Script {
         let discard = false;
         self.act(Action::Write { holder, block, discard });

@@ -8,7 +8,7 @@ use super::state::{Holder, Phase, State};
 use super::step::{Action, Model};
 use super::visited::Visited;
 
-/// Number of states of a layer that a thread takes at a time.
+/// Number of states that a thread takes at a time from the current layer (the states at one depth of the search).
 const PIECE: usize = 64;
 
 /// Resource limits of a breadth-first search.
@@ -27,9 +27,9 @@ pub struct Bounds {
 pub enum End {
     /// All reachable states were visited.
     Complete,
-    /// All states up to the depth were seen.
+    /// The search has reached its depth limit. All states up to that depth were visited.
     Depth,
-    /// All states up to the depth reached were seen; more would not fit into memory.
+    /// The search has reached its memory limit. All states up to [`Found::depth`] were visited.
     Memory,
     /// The progress callback has stopped the search.
     Stopped,
@@ -156,7 +156,7 @@ pub fn search(
         let broken = parts.iter().flat_map(|part| &part.broken);
         if let Some((broken, from, action)) = broken.min_by_key(|(broken, from, _)| (*broken, *from)) {
             let mut way = way_to(model, start, &visited, *from);
-            // The path may reach the same state with other names of devices, so its last step is looked up again.
+            // The replayed path may reach the state with its devices permuted, so look up the violating action again.
             let last = last_step(model, start, &way, *broken).unwrap_or(*action);
             way.push(last);
             found.end = End::Broken;
@@ -183,7 +183,7 @@ fn expand(model: &Model, layer: &[Packed], taken: &AtomicUsize, visited: &Visite
     let mut part = Part::default();
     let mut actions = Vec::new();
     loop {
-        // The limit is checked before a piece is taken, so that each piece that was taken is finished.
+        // Check the memory limit before taking the next piece of the layer, so that no piece is left half expanded.
         if part.bytes + visited.bytes() > room {
             return part;
         }

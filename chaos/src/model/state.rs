@@ -122,7 +122,7 @@ impl Default for Cell {
 impl Cell {
     /// A block that was never written, or whose tombstone was dropped.
     pub const EMPTY: Cell = Cell(Cell::ABSENT);
-    /// In a coordinator: a block that the device has not reported yet.
+    /// Placeholder in a holder's knowledge for a block that the device has not reported yet.
     pub const UNKNOWN: Cell = Cell(0x7f);
     const ABSENT: u8 = 0x80;
 
@@ -203,7 +203,7 @@ pub struct Device {
     pub replica: bool,
     /// The state of each block.
     pub cells: [Cell; BLOCKS],
-    /// Tombstones up to this version are dropped.
+    /// The floor: the version up to which the device has dropped its tombstones (rule 24).
     pub floor: Version,
     /// The value that `seal` has after a crash. The two are equal while rule 3 is enabled.
     pub seal_on_disk: u8,
@@ -280,7 +280,7 @@ pub struct Holder {
     pub proposed: Option<Proposal>,
     /// Number of proposals that the holder has made.
     pub proposals: u8,
-    /// The attachment is complete (rule 6).
+    /// Whether the holder has sealed enough members (`S(I)`) for its attachment to be complete (rule 6).
     pub complete: bool,
     /// The members that the holder knows to be sealed.
     pub sealed: Set,
@@ -294,13 +294,14 @@ pub struct Holder {
     pub newest: [Cell; BLOCKS],
     /// The operation in flight on each block.
     pub ops: [Op; BLOCKS],
-    /// The state of each block that was read ahead, or unknown.
+    /// The read-ahead data of each block, or [`Cell::UNKNOWN`] if there is none.
     pub ahead: [Cell; BLOCKS],
     /// Number of writes that the holder has issued.
     pub issued: u8,
     /// The members whose read grant to this holder is valid on both sides (rule 8).
     pub granted_by: Set,
-    /// The members that have ever confirmed the generation. Used only without rule 17.
+    /// The members that have confirmed the generation at any time. Used only when rule 17 is disabled, so that
+    /// confirmations from before a read count for it.
     pub confirmed: Set,
 }
 
@@ -342,7 +343,7 @@ pub struct Watch {
     pub seen: [Version; BLOCKS],
     /// Per block the highest generation that has completed an operation on it.
     pub top: [u8; BLOCKS],
-    /// Discards that were issued, per block one bit per version.
+    /// For each block, the versions of all discards that were issued, as a bit set.
     pub discards: [u32; BLOCKS],
 }
 
@@ -351,9 +352,9 @@ pub struct Watch {
 pub struct State {
     /// The metadata servers.
     pub meta: Meta,
-    /// a, b, c and the spare d.
+    /// The devices: the initial members a, b and c, and the spare d.
     pub devices: [Device; DEVICES],
-    /// h1, h2, h3, in the order of their generations.
+    /// The holders, in the order of their generations. Reports call them h1, h2 and so on.
     pub holders: [Holder; HOLDERS],
     /// Messages that may arrive.
     pub net: Net,
@@ -367,7 +368,7 @@ impl State {
         &self.devices[device as usize]
     }
 
-    /// Returns the device with this number, for a change.
+    /// Returns a mutable reference to the device with this number.
     pub fn device_mut(&mut self, device: u8) -> &mut Device {
         &mut self.devices[device as usize]
     }
@@ -377,7 +378,7 @@ impl State {
         &self.holders[g as usize - 1]
     }
 
-    /// Returns the holder of generation `g`, for a change.
+    /// Returns a mutable reference to the holder of generation `g`.
     pub fn holder_mut(&mut self, g: u8) -> &mut Holder {
         &mut self.holders[g as usize - 1]
     }

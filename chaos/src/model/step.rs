@@ -49,7 +49,7 @@ pub enum Action {
         /// The device.
         device: u8,
     },
-    /// A holder reads from a device, and keeps the answer.
+    /// A holder reads a block ahead from a device, and keeps the data for a later read (rule 67).
     ReadAhead {
         /// The holder.
         holder: u8,
@@ -67,7 +67,7 @@ pub enum Action {
         /// The members that answer.
         from: Set,
     },
-    /// A read begins that is answered with what was read ahead.
+    /// A holder begins a read that it serves from its read-ahead data.
     ReadKept {
         /// The holder.
         holder: u8,
@@ -88,7 +88,8 @@ pub enum Action {
         /// The device.
         device: u8,
     },
-    /// A read grant expires. It does so for the holder before the device, so one step models both.
+    /// A read grant expires. In production it expires at the holder before it does at the device, so one step can model
+    /// both.
     GrantEnds {
         /// The holder.
         holder: u8,
@@ -102,12 +103,14 @@ pub enum Action {
         /// The device.
         device: u8,
     },
-    /// A holder that compares members stops waiting for those it has not heard, and ignores them until they are
-    /// ejected. So nothing can raise the base any more (rules 21 and 34).
+    /// A reconciling holder stops waiting for the members that have not responded, and ignores them until they are
+    /// ejected. That makes the base final, so that resync copies may be sent (rules 21 and 34).
     Settle(u8),
-    /// A holder listens again to members that it ignored to settle the base. Forbidden: the next holder ignores nobody.
+    /// A holder listens again to the members that it has ignored in order to make the base final. Rule 47 forbids this,
+    /// so it occurs only if that rule is disabled.
     Recall(u8),
-    /// A holder that compares members forgets one that it has heard. Forbidden: the next holder compares the others.
+    /// A reconciling holder forgets a member that has responded, and compares the others without it. Rule 68 forbids
+    /// this, so it occurs only if that rule is disabled.
     Lose {
         /// The holder.
         holder: u8,
@@ -137,7 +140,7 @@ pub enum Action {
     },
     /// A holder learns later that its proposal was committed.
     Learn(u8),
-    /// A holder has tombstones dropped.
+    /// A holder asks the members to drop their tombstones, up to that of one block (rule 24).
     DropTombstones {
         /// The holder.
         holder: u8,
@@ -362,10 +365,12 @@ impl Model {
         }
     }
 
-    /// Rule 69: any `S(I)` or more of the sealed members may be those that answer in time.
+    /// Adds the possible early reads of `block` to `out`: one for each set of at least `S(I)` sealed members, because
+    /// any such set may be the one that responds in time (rule 69).
     fn early_reads(&self, state: &State, g: u8, block: u8, out: &mut Vec<Action>) {
         let holder = state.holder(g);
-        // Each read may write back. One more write than the scope has keeps the number of states finite.
+        // Each early read may cause a write-back. Allowing only one write beyond the scope's limit keeps the number of
+        // states finite.
         let has_number = holder.issued < WRITES.min(self.scope.writes[g as usize - 1] + 1);
         if self.scope.reads == Reads::No || !has_number || !state.net.has_room(DEVICES) {
             return;
@@ -533,7 +538,8 @@ impl Model {
         }
     }
 
-    /// Rule 8: a device that has granted reads to an older holder answers no newer one.
+    /// Whether `device` must not respond to holder `g` yet, because its read grant to an older holder is still valid
+    /// (rule 8).
     fn is_held_back(&self, state: &State, g: u8, device: u8) -> bool {
         let older = (1..g).any(|older| state.holder(older).granted_by.has(device));
         older && self.rules.has(Rule::GrantsHold)
@@ -718,7 +724,8 @@ impl Model {
     fn drop_tombstones(&self, state: &mut State, g: u8, block: u8) {
         let holder = state.holder_mut(g);
         let floor = holder.newest[block as usize].version();
-        // The coordinator keeps no versions of absent blocks either: the floor says what there is to know.
+        // Like the devices, the holder keeps no version for each absent block. It uses the floor as the block's
+        // version.
         let absent = if self.rules.has(Rule::AbsenceVersion) {
             Cell::absent(floor)
         } else {

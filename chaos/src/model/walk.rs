@@ -20,7 +20,8 @@ const ROOM_TO_HEAL: usize = 26;
 /// Number of configuration changes that the healing holder may make.
 const CHANGES_TO_HEAL: u8 = 4;
 
-/// The widest scope. The last holder is kept for the end.
+/// The scope of random walks, which enables nearly all actions. One holder is reserved for the progress check at the
+/// end of the walk.
 pub const WIDE: Scope = Scope {
     blocks: 2,
     writes: [3, 3, 3, 2],
@@ -55,7 +56,8 @@ pub struct Walk {
     pub broken: Option<(Broken, Vec<Action>)>,
 }
 
-/// Returns the model for the walk of `seed`. Half of the seeds read under grants.
+/// Returns the model for the walk of `seed`. Half of the seeds use read grants instead of confirmations, and half serve
+/// I/O early.
 pub fn model_of(rules: Rules, seed: u64) -> Model {
     let reads = if seed.is_multiple_of(2) {
         Reads::Granted
@@ -67,7 +69,8 @@ pub fn model_of(rules: Rules, seed: u64) -> Model {
     Model { rules, scope }
 }
 
-/// Like `model_of`, with room for the healing at the end, so that the whole walk can be replayed.
+/// Like `model_of`, but with the extra holder and configuration changes that the final progress check uses, so that the
+/// whole walk can be replayed.
 pub fn whole_model(rules: Rules, seed: u64) -> Model {
     let mut model = model_of(rules, seed);
     model.scope.holders = HOLDERS as u8;
@@ -197,7 +200,8 @@ impl Walker {
         }
     }
 
-    /// A new holder takes over, ejects the dead member, serves, writes and reads.
+    /// Checks that a new holder can take over with only the `alive` devices: it must eject the dead member, serve,
+    /// write and read.
     fn takes_over(&mut self, alive: Set, rng: &mut Rng) {
         let g = self.state.meta.granted + 1;
         self.model.scope.holders = g;

@@ -1,8 +1,9 @@
 //! Model of the stable watermark of a member that leaves a group and rejoins it (rules 30 and 72).
 //!
-//! One device represents all members that stay. Another is ejected at an arbitrary moment, rejoins, and is compared
-//! block by block above its own watermark. Holders come and go, leave incomplete writes behind, and flatten the volume.
-//! When the device is readmitted, it must have exactly the same versions as the others.
+//! The *stable watermark* is a version up to which all in-sync members have every write. In the model, one device
+//! represents all members that stay. Another is ejected at an arbitrary moment and rejoins, and only versions above its
+//! own watermark are compared. Holders come and go, leave incomplete writes behind, and flatten the volume. When the
+//! device is readmitted, it must have exactly the same versions as the others.
 
 use cairn_testkit::rng::Rng;
 
@@ -14,17 +15,18 @@ type Version = (u32, u32);
 
 /// The version of a block that was never written.
 const NOTHING: Version = (0, 0);
-/// The version of a block that flattening has copied into a hole.
+/// The version of a never-written block after flattening has filled it from the clone's origin.
 const OF_ORIGIN: Version = (0, 1);
 
 /// A watermark rule that the model can disable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
-    /// Rule 30: a joining member is not told the watermark.
+    /// Rule 30: the holder does not advance the watermark of a joining member, which may still lack older writes.
     JoinerUntold,
-    /// Rule 72: a watermark from before a flattening does not count.
+    /// Rule 72: a watermark from before a flattening is ignored, because flattening changes blocks without giving them
+    /// a newer version.
     Rewritten,
-    /// Rule 72: the member's own watermark counts, not that of the others.
+    /// Rule 72: a returning member is compared above its own watermark, not above that of the other members.
     Own,
 }
 
@@ -136,7 +138,8 @@ impl World {
     }
 }
 
-/// Takes a random walk for each seed. Returns the first seed that does harm, and the harm.
+/// Takes a random walk for each seed. Returns the first seed that violates the invariant, with a description of the
+/// violation.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<(u64, String)> {
     seeds.into_iter().find_map(|seed| {
         let mut rng = Rng::stream(seed, "watermark");

@@ -59,7 +59,8 @@ struct Restore {
     image: ImageId,
     asked: Asked,
     answered: Instant,
-    /// No write of this generation or an older one takes effect afterwards.
+    /// The volume's generation when the rollback or clone was requested. No write of this generation or an older one
+    /// may take effect afterwards.
     ends: Generation,
 }
 
@@ -205,8 +206,8 @@ impl History {
             .flat_map(|image| image.seen.keys().map(|block| (image.volume, *block)))
     }
 
-    /// Adds rollbacks and clones to the block histories. Drops the blocks whose image was never read, and returns their
-    /// number.
+    /// Adds rollbacks and clones to the block histories. A block can't be checked if its restored content is unknown,
+    /// because nobody read it from the snapshot. Drops such blocks, and returns their number.
     pub(super) fn add_restores(&self, blocks: &mut Blocks) -> usize {
         let before = blocks.len();
         blocks.retain(|(volume, block), ops| {
@@ -222,10 +223,12 @@ impl History {
         before - blocks.len()
     }
 
-    /// Checks all images against histories that are linearizable. Returns how many blocks stay undecided.
+    /// Checks all snapshots against the block histories, which must already be known to be linearizable. Returns the
+    /// number of blocks that could not be decided.
     ///
-    /// Each request begins with the earliest instant that it can have. A block that rules an instant out moves it to
-    /// the block's next event, because all instants between two events are alike for the block.
+    /// For each snapshot request, the check searches for one instant that fits all blocks, starting with the earliest
+    /// possible one. If a block's history rules an instant out, the search moves on to that block's next event, because
+    /// the block can't distinguish the instants between two of its events.
     pub(super) fn check_images(&self, blocks: &Blocks) -> Result<usize, Violation> {
         let mut instants = BTreeMap::new();
         for image in &self.images.all {
@@ -266,7 +269,8 @@ impl History {
         }
     }
 
-    /// The images in which a block is known, each with the read that it stands for.
+    /// Iterates over the snapshots in which the content of a block is known. Each comes with a read that returns this
+    /// content, which represents the snapshot in the block's history.
     fn images_of(&self, (volume, block): (VolumeId, u64)) -> impl Iterator<Item = (&Image, Effect)> {
         let images = self.images.all.iter().filter(move |image| image.volume == volume);
         images.filter_map(move |image| {
@@ -395,7 +399,7 @@ impl History {
     }
 }
 
-/// Returns an operation that belongs to no attachment.
+/// Returns a synthetic operation for a snapshot, rollback or clone. It belongs to no attachment.
 fn between(called: Instant, answered: Instant, effect: Effect) -> BlockOp {
     BlockOp {
         op: 0,
@@ -408,7 +412,8 @@ fn between(called: Instant, answered: Instant, effect: Effect) -> BlockOp {
     }
 }
 
-/// Checks a history with further reads. Each of their instants counts as just after the event with that number.
+/// Checks the history `ops` together with the additional `reads`. A timestamp in `reads` means "just after the event
+/// with that timestamp", so all timestamps are doubled to leave room in between.
 fn check_with(ops: &[BlockOp], reads: impl IntoIterator<Item = BlockOp>) -> Verdict {
     let spread = |op: BlockOp, after: Instant| {
         let at = |instant: Instant| 2 * instant + after;

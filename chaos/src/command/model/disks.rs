@@ -18,7 +18,8 @@ fn lines(found: &Counterexample) -> Vec<String> {
     found.story.iter().cloned().chain([found.harm.to_string()]).collect()
 }
 
-/// Prints a counterexample without a rule. Returns whether there is one; `None` if this model has no such rule.
+/// Disables the rule `name`, and prints a counterexample. Returns whether there is one, or `None` if this model has no
+/// such rule.
 pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     let about = RULES.iter().find(|about| about.name == name)?;
     let story = search(about.scope, Some(about.rule)).1.as_ref().map(lines);
@@ -33,8 +34,8 @@ pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     Some(story.is_some())
 }
 
-/// Searches each scope and takes random walks with all rules, then searches without each rule. Returns whether all is
-/// as it must be.
+/// Searches each scope and takes random walks with all rules, then searches without each rule. Returns whether the
+/// invariants hold and every rule proved necessary, and the results as JSON.
 pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
     let mut is_kept = true;
     let mut scopes = Vec::new();

@@ -7,9 +7,9 @@ use super::ModelArgs;
 
 /// The name of this model for `--scope`.
 pub(super) const SCOPE: &str = "guests";
-/// Walks in which a missing rule must show.
+/// Maximum number of random walks in which a disabled rule must cause a violation.
 const HUNT_WALKS: u64 = 100_000;
-/// A walk is long, so this model takes one for so many that `--walks` asks for.
+/// The number of walks that `--walks` requests is divided by this, because this model's walks are slow.
 const WALKS_DIVISOR: u64 = 5;
 
 pub(super) fn list() {
@@ -20,7 +20,8 @@ fn hunt(args: &ModelArgs, rule: Rule) -> Option<Found> {
     search(args.seed..args.seed.saturating_add(HUNT_WALKS), Some(rule))
 }
 
-/// Tells what goes wrong without a rule. Returns whether something does; `None` if this model has no such rule.
+/// Disables the rule `name`, and prints a counterexample. Returns whether there is one, or `None` if this model has no
+/// such rule.
 pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     let (rule, _, left_out) = RULES.iter().find(|(_, known, _)| *known == name)?;
     let story = hunt(args, *rule).map(|found| found.story);
@@ -35,7 +36,8 @@ pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     Some(story.is_some())
 }
 
-/// Takes random walks with all rules, then without each one. Returns whether all is as it must be.
+/// Takes random walks with all rules, then without each one. Returns whether the invariants hold and every rule proved
+/// necessary, and the results as JSON.
 pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
     let walks = args.walks.div_ceil(WALKS_DIVISOR);
     let broken = search(args.seed..args.seed.saturating_add(walks), None);

@@ -28,34 +28,34 @@ use serde_json::json;
 /// Arguments of `chaos model`.
 #[derive(Args)]
 pub(crate) struct ModelArgs {
-    /// Steps from the start at the most; without it a scope is searched until it has no state left
+    /// Maximum search depth, in steps from the initial state [default: search each scope exhaustively]
     #[arg(long)]
     depth: Option<u32>,
-    /// Random walks beyond that
+    /// Number of random walks to take in addition to the searches
     #[arg(long, default_value_t = 20_000)]
     walks: u64,
     /// The first walk's seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Only this: leaves out a rule, and tells the shortest story of what goes wrong
+    /// Only disables this rule, and prints a sequence of steps that then violates an invariant
     #[arg(long, value_name = "RULE")]
     without: Option<String>,
-    /// Only this scope
+    /// Checks only the scope or model with this name; `--list` shows the names
     #[arg(long)]
     scope: Option<String>,
-    /// The larger scopes: hours, and as much memory as is given
+    /// Searches the larger scopes instead, which takes hours and may use all of `--memory`
     #[arg(long)]
     deep: bool,
-    /// Memory for states, in GiB, about
+    /// Approximate memory limit for the states of a search, in GiB
     #[arg(long, default_value_t = 2, value_name = "GIB")]
     memory: u64,
-    /// Threads of a search
+    /// Number of threads for searches and random walks
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Prints scopes and rules
+    /// Lists the scopes, and the rules that can be disabled
     #[arg(long)]
     list: bool,
-    /// The result as one JSON object
+    /// Prints the result as one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -181,8 +181,9 @@ fn list_rules<R>(scope: &str, rules: &[(R, &str, &str)]) {
     }
 }
 
-/// Prints what the walks of a model have found: with all rules, and without each one. Returns whether all is as it
-/// must be.
+/// Prints the results of a model's random walks: `broken` with all rules enabled, and `hunts` with each rule disabled.
+/// Returns whether the model passed, and the results as JSON. It passes if there is no violation with all rules, and
+/// one without each rule.
 fn report_walks(
     args: &ModelArgs,
     scope: &str,
@@ -224,7 +225,7 @@ fn bounds(args: &ModelArgs) -> Bounds {
     }
 }
 
-/// Tells of the progress on a terminal.
+/// Returns a callback that shows the progress of a search on standard error, if that is a terminal.
 fn progress(name: &'static str, quiet: bool) -> impl FnMut(u64, u32, usize) -> ControlFlow<()> {
     let shown = std::io::stderr().is_terminal() && !quiet;
     move |states, depth, layer| {
@@ -290,7 +291,7 @@ fn whole(args: &ModelArgs, scope: Scope, about: &str) -> (bool, serde_json::Valu
     (kept, value)
 }
 
-/// Tells a way from the start.
+/// Prints the actions `way`, replayed from the initial state, and the violation that they cause.
 fn tell(model: &Model, way: &[Action]) {
     let (lines, broken) = story::tell(model, &model.scope.start(), way);
     for (number, line) in lines.iter().enumerate() {
@@ -374,7 +375,7 @@ fn random(args: &ModelArgs) -> (bool, serde_json::Value) {
     (broken.is_none(), value)
 }
 
-/// Leaves out one rule, and tells what goes wrong.
+/// Searches the replication model with `rule` disabled, and prints the counterexample. Succeeds if there is one.
 fn without(args: &ModelArgs, rule: Rule) -> ExitCode {
     let canary = canary::of(rule);
     let begun = Instant::now();

@@ -8,7 +8,7 @@ use super::ModelArgs;
 
 /// The name of this model for `--scope`.
 pub(super) const SCOPE: &str = "recovery";
-/// A walk is short, so this model takes several for each one that `--walks` asks for.
+/// The number of walks that `--walks` requests is multiplied by this, because this model's walks are short.
 const WALKS_FACTOR: u64 = 5;
 
 pub(super) fn list() {
@@ -18,7 +18,8 @@ pub(super) fn list() {
     }
 }
 
-/// Tells the story of a rule without it. Returns whether it ends badly; `None` if this model has no such rule.
+/// Runs the scenario of the rule `name` with that rule disabled, and prints it. Returns whether it violates an
+/// invariant, or `None` if this model has no such rule.
 pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     let rule = Rule::named(name)?;
     let broken = play(&rule.story(), Some(rule)).err();
@@ -37,7 +38,8 @@ pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     Some(broken.is_some())
 }
 
-/// Plays the story of each rule with and without it, and takes random walks. Returns whether all is as it must be.
+/// Runs each rule's scenario with and without the rule, and takes random walks. Returns whether the invariants hold and
+/// every rule proved necessary, and the results as JSON.
 pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
     let is_needed = |rule: Rule| play(&rule.story(), None).is_ok() && play(&rule.story(), Some(rule)).is_err();
     let unproven: Vec<&str> = Rule::ALL

@@ -16,7 +16,8 @@ pub(super) fn list() {
     }
 }
 
-/// Tells what goes wrong without a rule. Returns whether something does; `None` if this model has no such rule.
+/// Disables the rule `name`, and prints a counterexample. Returns whether there is one, or `None` if this model has no
+/// such rule.
 pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     let about = RULES.iter().find(|about| about.name == name)?;
     let found = show(about.rule, Some(about.rule));
@@ -34,7 +35,8 @@ pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     Some(story.is_some())
 }
 
-/// Plays each story with and without its rule, then takes random walks. Returns whether all is as it must be.
+/// Runs each rule's scenario with and without the rule, then takes random walks. Returns whether the invariants hold
+/// and every rule proved necessary, and the results as JSON.
 pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
     let mut lines = vec![format!("{SCOPE}: {} walks from seed {}", args.walks, args.seed)];
     let mut unproven: Vec<&str> = Vec::new();

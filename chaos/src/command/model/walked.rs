@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::ModelArgs;
 
-/// Walks in which a missing rule must show.
+/// Maximum number of random walks in which a disabled rule must cause a violation.
 const HUNT_WALKS: u64 = 20_000;
 
 /// Function that runs one random walk per seed, optionally with one rule disabled. Returns the first seed that causes a
@@ -21,11 +21,11 @@ pub(super) struct Walked<R: 'static> {
     pub(super) scope: &'static str,
     rules: &'static [(R, &'static str, &'static str)],
     search: Search<R>,
-    /// It takes one walk for so many that `--walks` asks for.
+    /// The number of walks that `--walks` requests is divided by this, so that a model with slow walks takes fewer.
     walks_divisor: u64,
 }
 
-/// The rings of vhost-user-blk. Their walks are long.
+/// The model of vhost-user-blk virtqueues. Its walks are slow, so it takes fewer.
 pub(super) const RINGS: Walked<rings::Rule> = Walked {
     scope: "rings",
     rules: rings::RULES,
@@ -33,7 +33,7 @@ pub(super) const RINGS: Walked<rings::Rule> = Walked {
     walks_divisor: 10,
 };
 
-/// The stable watermark.
+/// The model of the stable watermark of a member that leaves its group and rejoins it.
 pub(super) const WATERMARK: Walked<watermark::Rule> = Walked {
     scope: "watermark",
     rules: watermark::RULES,
@@ -41,7 +41,7 @@ pub(super) const WATERMARK: Walked<watermark::Rule> = Walked {
     walks_divisor: 1,
 };
 
-/// Changes of the number of replicas and the write quorum.
+/// The model of changes to the number of replicas and the write quorum.
 pub(super) const QUORUMS: Walked<quorums::Rule> = Walked {
     scope: "quorums",
     rules: quorums::RULES,
@@ -49,7 +49,7 @@ pub(super) const QUORUMS: Walked<quorums::Rule> = Walked {
     walks_divisor: 1,
 };
 
-/// Remote hosts. Their walks are long.
+/// The model of remote NVMe hosts. Its walks are slow, so it takes fewer.
 pub(super) const INITIATORS: Walked<initiators::Rule> = Walked {
     scope: "initiators",
     rules: initiators::RULES,
@@ -57,7 +57,8 @@ pub(super) const INITIATORS: Walked<initiators::Rule> = Walked {
     walks_divisor: 5,
 };
 
-/// Mirrors. Their rules are disabled by planted bugs, which only a build with the feature `canary` has.
+/// The model of mirrors between two clusters. Its rules are disabled by planted bugs, which only a build with the
+/// feature `canary` has.
 pub(super) const MIRRORS: Walked<Planted> = Walked {
     scope: "mirrors",
     rules: if planted::BUILT_IN { mirrors::BUGS } else { &[] },
@@ -70,7 +71,8 @@ impl<R: Copy> Walked<R> {
         super::list_rules(self.scope, self.rules);
     }
 
-    /// Tells what goes wrong without a rule. Returns whether something does; `None` if this model has no such rule.
+    /// Disables the rule `name`, and prints the resulting violation. Returns whether there is one, or `None` if this
+    /// model has no such rule.
     pub(super) fn without(&self, args: &ModelArgs, name: &str) -> Option<bool> {
         let (rule, _, left_out) = self.rules.iter().find(|(_, known, _)| *known == name)?;
         let harm = (self.search)(args.seed..args.seed.saturating_add(HUNT_WALKS), Some(*rule)).map(|(_, harm)| harm);
@@ -84,7 +86,8 @@ impl<R: Copy> Walked<R> {
         Some(harm.is_some())
     }
 
-    /// Takes random walks with all rules, then without each one. Returns whether all is as it must be.
+    /// Takes random walks with all rules, then without each one. Returns whether the invariants hold and every rule
+    /// proved necessary, and the results as JSON.
     pub(super) fn check(&self, args: &ModelArgs) -> (bool, Value) {
         let walks = args.walks.div_ceil(self.walks_divisor);
         let find = |walks, without| {

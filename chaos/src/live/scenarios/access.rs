@@ -56,7 +56,7 @@ fn revoke(run: &mut Run, part: Part) -> Result<(), Failure> {
         .map_err(|error| Failure::new(FailureKind::Setup, error.to_string()))
 }
 
-/// All nodes and exports get new keys, and then all old keys are revoked.
+/// Gives all nodes and exports new keys, runs `meanwhile`, and then revokes the old keys.
 fn rotate(run: &mut Run, meanwhile: fn(&mut Run) -> Result<(), Failure>) -> Result<(), Failure> {
     before(run)?;
     let parts: Vec<Part> = run.cluster.nodes().chain(run.exports()).collect();
@@ -136,8 +136,8 @@ fn revoke_node(run: &mut Run) -> Result<(), Failure> {
     run.start(node)
 }
 
-/// With all metadata servers down, guests go on after all nodes have restarted with new keys.
-/// A restarted export waits for meta.
+/// Checks that guests are served while all metadata servers are down, even after all nodes have restarted with their
+/// new keys. Then restarts the exports, which must wait for the metadata servers to return.
 fn restart_without_meta(run: &mut Run) -> Result<(), Failure> {
     run.load(REPORTED)?;
     let metas: Vec<Part> = run.cluster.metas().collect();

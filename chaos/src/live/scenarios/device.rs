@@ -47,7 +47,7 @@ pub const FAULTS: &[Fault] = &[
 
 /// Duration of a device fault.
 const SPAN: Duration = Duration::from_secs(4);
-/// Time for which a device problem may persist before the operator follows its advice.
+/// Time for which a device problem may persist before the test replaces the device, as an operator would.
 const TIMEOUT: Duration = Duration::from_secs(25);
 /// Time for which a node must run before it counts as stable.
 const SETTLED: Duration = Duration::from_secs(4);
@@ -161,8 +161,8 @@ fn wiped(run: &mut Run) -> Result<(), Failure> {
     filled(run)
 }
 
-/// Waits until an empty device is filled, which starts once the device that it replaces counts as lost. A fault of
-/// another device before that would take the second of three replicas.
+/// Waits until an empty device has been refilled, which starts once the device that it replaces counts as lost. The
+/// next fault must wait for that, or it could destroy a second of the three replicas.
 fn filled(run: &mut Run) -> Result<(), Failure> {
     run.load(run.rebuild_after() + SPAN)?;
     let end = Instant::now() + WELL_BOUND;

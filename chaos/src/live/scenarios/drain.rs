@@ -9,15 +9,17 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::before;
 
-/// Timeout for a node to become empty: some hundred megabytes, at the rate of moves that are not urgent.
+/// Timeout for a drained node to become empty. It allows for moving a few hundred megabytes at the low rate of
+/// non-urgent moves.
 const EMPTY_BOUND: Duration = Duration::from_secs(180);
 /// Timeout for a node to drop the replicas that were moved elsewhere.
 const DROP_BOUND: Duration = Duration::from_secs(60);
-/// Long enough for a node to register, and to learn from a few heartbeats which replicas to drop.
+/// Time for which a node runs before its device is inspected. It is long enough for the node to register, and to learn
+/// from a few heartbeats which replicas to drop.
 const HEARTBEATS: Duration = Duration::from_secs(6);
 /// Downtime of the empty node. It is long enough for the cluster to notice.
 const AWAY: Duration = Duration::from_secs(3);
-/// Name of the volume that shows that a node gets replicas again.
+/// Name prefix of the volumes that are created to check that the node gets new replicas after the drain has ended.
 const PROBE: &str = "drained";
 /// Maximum number of volumes created until one has a replica on the node. Placement prefers the emptiest nodes, and
 /// several may be equally empty.
@@ -34,7 +36,7 @@ pub(super) fn drain(run: &mut Run) -> Result<(), Failure> {
     let name = node.to_string();
     let said = run.cluster.ask(&["node", "drain", &name, "--yes"]);
     if said.code == Some(REFUSED) && run.cluster.rack(1).is_some() {
-        // The node's rack may have no second node.
+        // With racks, a refusal is valid: the node's rack may have no other node to take its replicas.
         run.timeline
             .note(format!("{name} can't be drained: {}", said.err.trim()));
         return run.load(Duration::from_secs(1));
@@ -79,7 +81,8 @@ fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
         let of_node = drains.into_iter().find(|drain| drain["node"] == node.to_string());
         match of_node.map(|drain| (drain["state"].as_str(), drain["replicas_left"].as_u64())) {
             Some((Some("empty"), Some(0))) => break,
-            // The leader may not have learned of it yet.
+            // Keep waiting in any other state, even if the drain is not listed: the leader may not have learned of it
+            // yet.
             _ if begun.elapsed() < EMPTY_BOUND => {}
             state => {
                 let words = format!("{node} is not empty {EMPTY_BOUND:?} after it was drained: {state:?}, {status}");

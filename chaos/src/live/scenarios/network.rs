@@ -141,7 +141,8 @@ fn corrupt(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// Flips bits in the traffic to and from all nodes, so that no two copies of a message can be relied on to arrive.
+/// Flips bits in the traffic to and from all nodes, so that the replicas can't mask the corruption of one node's
+/// messages.
 fn corrupt_all(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();

@@ -40,7 +40,7 @@ pub const FAULTS: &[Fault] = &[
 const NODES_MAX: u8 = 6;
 /// The export that volumes move to; no other guest uses it.
 const TARGET: u8 = 60;
-/// The export and the volume of fio.
+/// The number of the export that fio uses. `FIO_VOLUME` is the name of its volume.
 const FIO: u8 = 59;
 const FIO_VOLUME: &str = "fio";
 
@@ -129,7 +129,7 @@ fn gone_until_rebuilt(run: &mut Run) -> Result<Part, Failure> {
 fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     let names = gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let begun = std::time::Instant::now();
-    // The problem that a node is down is expected to remain.
+    // Ignore the problems that only report the missing nodes, because they remain while those nodes are down.
     let of_volumes = |words: &String| !words.starts_with("node-down") && !words.contains("devices are up");
     let left = |run: &Run| -> Vec<String> { run.cluster.problems().into_iter().filter(of_volumes).collect() };
     run.load(run.rebuild_after())?;
@@ -177,7 +177,8 @@ fn rack_gone(run: &mut Run) -> Result<(), Failure> {
     if racks.len() > 3 {
         whole_without(run, &gone)?;
     } else {
-        // There is no spare rack. The two remaining replicas are enough.
+        // With only three racks there is nowhere to rebuild, so just keep the load running on the two remaining
+        // replicas.
         let span = run.rebuild_after() + Duration::from_secs(5);
         run.load(span)?;
     }
@@ -341,8 +342,8 @@ fn fio_verify(run: &mut Run) -> Result<(), Failure> {
         "--verify=crc32c",
         "--verify_fatal=1",
     ]);
-    // Use a thread, because a child process would outlive fio when that is killed. A limit of operations would count
-    // the smallest of them.
+    // `--thread` avoids a child process, which would outlive fio if that is killed. The rate is limited in bytes,
+    // because fio computes a limit in operations from the smallest block size.
     command.args([
         "--do_verify=1",
         "--fsync=32",
@@ -461,8 +462,8 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
         let said = run.cluster.ask(&args);
         let words = said.err.lines().last().unwrap_or_default();
         run.timeline.note(format!("{what}: exit code {:?}, {words}", said.code));
-        // A panic exits with 101. There is no exit code after a signal, or if the process kept running until the
-        // timeout.
+        // Require an ordinary error exit with a message. A panic exits with 101, and there is no exit code after a
+        // signal or if the process kept running until the timeout.
         if !matches!(said.code, Some(1..=20)) || said.err.trim().is_empty() {
             let words = format!("a process with {what} ended with {:?}: {}", said.code, said.err.trim());
             return Err(Failure::new(FailureKind::Operation, words));

@@ -17,10 +17,10 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::WELL_BOUND;
 use crate::live::stop;
 
-/// A rate that no cluster reaches.
+/// A write rate per second that no cluster reaches, for guests that write as fast as they can.
 const UNLIMITED: u32 = 10_000_000;
-/// Number of writes after which a load ends early: half of a device of 16 GiB. Unlike the hollow data, they use disk
-/// space.
+/// Number of writes after which a load ends early, to limit the disk space that it uses. They fill half of a device of
+/// 16 GiB.
 const WRITES_MAX: u64 = 2 << 20;
 /// Interval between two polls of the cluster's status.
 const STATUS_PAUSE: Duration = Duration::from_millis(500);
@@ -86,7 +86,8 @@ impl Run {
         let dev = DevOptions::new(&options.program).device_size(device_size);
         let dir = DevDir::new(&options.dir).map_err(setup)?;
         let dev = Dev::start(DevOptions { volumes, ..dev }, dir).map_err(setup)?;
-        // The cluster's directory is removed with the cluster, even after a failure.
+        // Hard-link the logs into the run's directory, because the cluster's own directory is removed even after a
+        // failure.
         for log in std::fs::read_dir(dev.path().join("log")).map_err(setup)?.flatten() {
             let _ = std::fs::hard_link(log.path(), options.dir.join(log.file_name()));
         }

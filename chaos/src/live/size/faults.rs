@@ -21,11 +21,12 @@ use crate::live::run::IO_BOUND;
 
 const VOLUME: &str = "large";
 const SIZE: ByteSize = ByteSize(1 << 40);
-/// Writes per second. Unlike the hollow data, they use disk space.
+/// The guest's writes per second. The rate is limited because these writes use real disk space.
 const RATE: u32 = 2000;
 /// Downtime of a node in `node-away`. All other durations are fractions of it.
 const AWAY: Duration = Duration::from_secs(60);
-/// Minimum number of writes that a node misses. With fewer, the writes in flight would distort the ratio.
+/// Minimum number of writes that a node must miss while it is down. With fewer, the writes in flight would distort the
+/// ratio of copied blocks to missed writes.
 const MISSED_MIN: u64 = 10_000;
 
 /// Maximum amount read from one device before the first reply to a guest (promise 6).
@@ -38,8 +39,8 @@ const MEMORY_OVERHEAD_BYTES: u64 = (64 + 192) << 20;
 
 type Fault = fn(&mut Run<'_>) -> Result<(), Failure>;
 
-/// The faults in the order in which they run. Only the first holder walks the whole index, and the rebuild never
-/// finishes.
+/// The faults in the order in which they must run. `walk` comes first, because only the first holder compares the whole
+/// index. `rebuild` comes last, because the rebuild never finishes.
 const FAULTS: [(&str, Fault); 8] = [
     ("walk", |run| run.walk()),
     ("reopen", |run| run.reopen()),
@@ -114,7 +115,8 @@ struct Run<'a> {
 
 /// The faults.
 impl Run<'_> {
-    /// Runs an undisturbed full comparison, because no device has a watermark.
+    /// Measures a comparison of the whole index, without any fault. The first holder must do one, because no device has
+    /// a watermark yet.
     fn walk(&mut self) -> Result<(), Failure> {
         let before = self.rig.all_counts()?;
         let begun = Instant::now();
@@ -204,7 +206,7 @@ impl Run<'_> {
         self.expect_copies(spare)?;
 
         self.figures.begin("rebuild-migration");
-        // The second export tells guests apart by this suffix.
+        // The suffix is a guest ID, which makes the second export treat this as a different guest.
         self.guest.name = format!("{VOLUME}:migrated");
         self.rig.start(&[Part::Export(2)])?;
         if !self.rig.cluster.ask(&["volume", "evict", VOLUME, "--yes"]).is_success() {
@@ -300,8 +302,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Checks the cost of a node's return to sync. Of the `writes` since it stopped, it has missed those that it did
-    /// not receive directly.
+    /// Checks that catching up `node` has not copied many more blocks than it missed. `writes` is the number of writes
+    /// since the node stopped, including those that it received directly after its return.
     fn judge_return(&mut self, node: Part, writes: u64) -> Result<(), Failure> {
         let counts = self.rig.counts(node)?;
         let block = BLOCK_BYTES as u64;

@@ -56,7 +56,7 @@ impl Figures {
         self.step = step;
     }
 
-    /// Records a value that has no limit. Times never have one.
+    /// Records a value that has no limit. Durations are always recorded this way, because they depend on the machine.
     pub fn report(&mut self, name: &'static str, value: f64) {
         self.push(name, value, None);
     }

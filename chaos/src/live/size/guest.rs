@@ -28,11 +28,12 @@ const DEPTH: usize = 64;
 const TURN: Duration = Duration::from_millis(500);
 /// Interval between two polls of a load.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// Maximum backlog that a delayed guest catches up on.
+/// Maximum backlog, measured in time, that a guest makes up in a burst after it has fallen behind its write rate.
 const BURST: Duration = Duration::from_millis(20);
 /// Number of writes for each read under load.
 const WRITES_PER_READ: u64 = 8;
-/// Number of new blocks for which a verification also reads one older block and one random block.
+/// A verification reads each newly written block. For every this many of them, it also reads one block that was written
+/// at any time, and one random block.
 const NEW_PER_SAMPLE: usize = 16;
 
 /// Stop flag and write counter shared by the guests of one workload.
@@ -114,9 +115,10 @@ pub struct Guest {
     under_way: BTreeMap<u64, (u64, Option<Writer>)>,
     /// The writer of each written block. All other blocks are zeroes.
     known: Map<u64, Writer>,
-    /// Later writes to a block that never got a reply.
+    /// For each block, the writes since its last known content that never got a reply. Each may have taken effect.
     unanswered: Map<u64, Vec<Writer>>,
-    /// The block of each write, in order. A writer is its position, from 1.
+    /// The target block of each write, in order. A write's position in this list, counted from 1, is its [`Writer`]
+    /// number.
     written: Vec<u64>,
     /// Number of entries of `written` that were verified.
     verified: usize,
@@ -250,7 +252,7 @@ impl Guest {
             }
             None => connection.submit(Command::Read, offset, length, &[]),
         };
-        // The request may have been sent although the call failed.
+        // Track the request even if the call failed, because it may have been sent anyway.
         let handle = sent.as_ref().copied().unwrap_or(u64::MAX);
         self.under_way.insert(handle, (block, writer));
         sent.map(drop).or_else(|error| self.lose(&error))

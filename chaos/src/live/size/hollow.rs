@@ -44,7 +44,8 @@ pub struct Filling {
     pub layout: Layout,
     /// The volume's length in chunks.
     pub chunks: u32,
-    /// A generation that meta has granted, and that has written nothing.
+    /// The generation in the versions of the writes. Meta must have granted it, and its holder must have written
+    /// nothing.
     pub generation: Generation,
     /// Whether the device gets a watermark that covers these writes. If not, the next holder compares everything.
     pub is_stable: bool,
@@ -59,7 +60,7 @@ pub fn fill(path: &Path, fillings: &[Filling]) -> io::Result<u64> {
     let chunks: u32 = fillings.iter().map(|filling| filling.chunks).sum();
     let writes = chunks as usize * (BLOCKS_PER_CHUNK / WRITE_BLOCKS) as usize;
     let mut limits = StoreLimits::default();
-    // As on a device that is years old, the list of recent changes does not reach back to the first write.
+    // Keep the list of recent changes too short to reach back to the first write, as on a device that is years old.
     limits.recent_changes_max = limits.recent_changes_max.min(writes / 2);
     let mut filler = Filler::open(File::options().read(true).write(true).open(path)?, limits)?;
     for filling in fillings {
@@ -95,12 +96,14 @@ struct Filler {
     store: Store,
     now: Time,
     file: File,
-    /// The data of every write. Its address distinguishes it from the store's metadata.
+    /// The buffer that all writes use as their data. Disk writes from its address are recognised as data, and are
+    /// skipped.
     zeroes: Bytes,
     /// The blocks that are allocated in the file.
     written: BTreeSet<u64>,
-    /// The log blocks with their commits, which arrive in the same operations as the data. The whole log would be
-    /// larger than the index, so only the tail that the last two checkpoints need is written to the file.
+    /// The log blocks that are not in the file yet, by block number, each with its commit. The store writes them in the
+    /// same disk operations as the data. The whole log would be larger than the index, so only the tail that the last
+    /// two checkpoints need is kept, and written to the file at the end.
     log: BTreeMap<u64, (CommitSeq, Bytes)>,
     checkpointed: CommitSeq,
     unanswered: u32,
@@ -267,7 +270,8 @@ fn allocated_blocks(file: &File) -> io::Result<BTreeSet<u64>> {
 pub struct LoopDevice {
     /// Path of the loop device.
     pub path: PathBuf,
-    /// The kernel removes the device when its last user has closed it, however this process ends.
+    /// Keeps the loop device open. The kernel removes the device when its last user closes it, so it is cleaned up
+    /// however this process ends.
     _open: File,
 }
 

@@ -23,9 +23,9 @@ use crate::live::stop;
 pub const NODES: [Part; 3] = [Part::Node(1), Part::Node(2), Part::Node(3)];
 /// The export that runs from the start.
 pub const EXPORT: Part = Part::Export(1);
-/// Free space on a device for the guests' writes, in addition to a quarter of its data.
+/// Free space on a device for the guests' writes, in addition to the quarter of the device that is left free.
 const SPARE_BYTES: u64 = 8 << 30;
-/// Long enough that no rebuild starts unless a scenario requests it.
+/// The cluster's `rebuild-after` setting. It is long enough that no rebuild starts unless a scenario requests it.
 const REBUILD_AFTER: Duration = Duration::from_secs(3600);
 /// How long the cluster may take to compare and repair everything.
 const HEAL_BOUND: Duration = Duration::from_secs(600);
@@ -110,7 +110,8 @@ impl Rig {
                 dir: options.dir.clone(),
                 metas: 3,
                 nodes: NODES.len() as u8,
-                // 75 % full. From 80 % on, the cluster reports `nearly-full`, and is never healthy.
+                // Keep the devices at most 75 % full. From 80 % on, the cluster reports `nearly-full`, and is never
+                // healthy.
                 device_bytes: data + data / 3 + SPARE_BYTES,
                 rebuild_after: REBUILD_AFTER,
                 env: Vec::new(),
@@ -119,7 +120,8 @@ impl Rig {
             volumes: BTreeMap::new(),
             index_bytes: 0,
         };
-        // The zeroes of hollow devices would compress to nothing, and so distort the counts of copies and reads.
+        // Disable compression: the zeroes of hollow devices would compress to nothing, and so distort the counts of
+        // copies and reads.
         rig.cluster
             .configure_nodes(&format!("memory = \"{}\"\ncompression_rate = \"0\"", options.memory.0))?;
         NODES.iter().try_for_each(|_| rig.add_device())?;
@@ -150,7 +152,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Creates a volume and attaches it once. So meta grants a generation, and the devices get their replicas.
+    /// Creates a volume and attaches it once, so that meta grants a generation and the devices get their replicas.
+    /// Returns the description from which the devices are filled.
     fn create(&mut self, name: &'static str, size: ByteSize, is_stable: bool) -> Result<Filling, Failure> {
         self.cluster.create_volume(name, &size.0.to_string())?;
         let connection = wait_for(IO_BOUND, || Connection::open(&self.cluster.socket(1), name).ok());
@@ -223,7 +226,8 @@ impl Rig {
     /// # Errors
     /// The node does not serve its device, or a signal has requested a stop.
     pub fn counts(&self, node: Part) -> Result<Counts, Failure> {
-        // A node publishes this counter after the others, and it rises each time.
+        // Wait until the node has published fresh metrics. This counter shows that, because it rises with each
+        // publication and is published last.
         let turns = |text: &str| scrape::sum(text, "cairn_node_system_calls_total", "io_uring_enter");
         let before = turns(&self.cluster.metrics(node));
         let end = Instant::now() + IO_BOUND;
@@ -235,7 +239,7 @@ impl Rig {
             std::thread::sleep(SCRAPE_PAUSE);
         }
         let text = self.cluster.metrics(node);
-        // A metric that was renamed must not pass for zero.
+        // Fail if a metric is missing, so that a renamed metric is not mistaken for zero.
         let sum = |name: &str, label: &str| match text.contains(&format!("\n{name}{{")) {
             true => Ok(scrape::sum(&text, name, label) as u64),
             false => Err(setup(format!("{node} has no metric {name}"))),

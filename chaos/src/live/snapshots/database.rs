@@ -22,7 +22,8 @@ const BOUND: Duration = Duration::from_secs(180);
 /// Interval between two polls of a machine.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Prints the number of each transaction once it is durable. Each transaction changes several pages and an index.
+/// Guest script that creates the database and runs transactions, each of which changes several pages and an index. It
+/// prints the number of each transaction once that is durable.
 const WORKLOAD: &str = r#"
 must /sbin/mke2fs -q -F -t ext4 -b 4096 /dev/vda
 must mount -t ext4 -o discard /dev/vda /mnt
@@ -46,7 +47,7 @@ transactions | /sbin/sqlite3 -bail /mnt/data/bank
 end 1
 "#;
 
-/// Prints [`SOUND`] and the number of transactions, if the database is intact and no money is lost.
+/// SQL query that prints [`SOUND`] and the number of transactions, if the database is intact and no money is lost.
 const QUERY: &str = "SELECT (SELECT group_concat(integrity_check) FROM pragma_integrity_check), count(*), \
                      sum(balance), sum(moves) FROM accounts;";
 const SOUND: &str = "ok|500|0|";

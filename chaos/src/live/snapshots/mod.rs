@@ -23,13 +23,14 @@ use super::steps::PAUSE_MAX;
 const WRITER: u8 = 1;
 /// The export through which snapshots are read.
 const READER: u8 = 2;
-/// A volume of the other guests. It gets snapshots too, and the ledger checks its head.
+/// A volume of the ordinary test guests. It gets snapshots too, while the ledger checks the reads and writes of the
+/// volume itself.
 const LEDGER_VOLUME: &str = "a";
 /// Maximum number of snapshots of the database that outlast a round.
 const KEPT_MAX: usize = 4;
 /// Number of rounds between two boots of a snapshot. One is also booted at the end.
 const ROUNDS_PER_BOOT: usize = 6;
-/// Maximum delay between the start of the command and the kill.
+/// Maximum delay between the start of `cairn snapshot create` and the kill of the round's victim.
 const KILL_DELAY_MAX: Duration = Duration::from_millis(120);
 /// The exit code of a command that the cluster has not served in time.
 const EXIT_UNREACHABLE: i32 = 5;
@@ -102,7 +103,7 @@ impl Story {
         while self.kept.len() > KEPT_MAX {
             let taken = self.kept.remove(run.rng.index(self.kept.len()));
             taken.compare(run, &taken.name)?;
-            // The export may not have reported yet that it has closed the snapshot.
+            // Use `--force`, because the export may not have reported yet that it has closed the snapshot.
             command(run, &["snapshot", "delete", &taken.name, "--yes", "--force"])?;
         }
         Ok(())
@@ -152,7 +153,8 @@ impl Story {
 }
 
 impl Taken {
-    /// Checks that a disk has this snapshot's bytes. It avoids the export whose cache has them.
+    /// Checks that `disk` has the content that this snapshot had when it was first read. It reads through a different
+    /// export than that first read, so that the data can't come from a cache.
     fn compare(&self, run: &Run, disk: &str) -> Result<(), Failure> {
         if crc32fast::hash(&read(run, WRITER, disk, BYTES)?) == self.checksum {
             return Ok(());
@@ -164,7 +166,8 @@ impl Taken {
     }
 }
 
-/// Whether the snapshot was taken. The command may give up while the holder or the leader is missing.
+/// Runs `cairn snapshot create` while killing `victim`, and returns whether the snapshot was taken. The command may
+/// time out if the victim is the holder or the leader.
 fn create_while_killing(run: &mut Run, name: &str, victim: Part) -> Result<bool, Failure> {
     let pid = run.cluster.pid(victim);
     let delay = run.rng.span(Duration::ZERO, KILL_DELAY_MAX);

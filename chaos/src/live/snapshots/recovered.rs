@@ -13,7 +13,8 @@ const SOURCE: &str = "b";
 /// The names of clones start with this.
 const CLONE: &str = "clone-";
 
-/// Takes a snapshot, and clones it. The clone gets a block of its own, so that its devices know it.
+/// Takes a snapshot, and clones it. Also writes one block to the clone, so that its devices have a record of the clone
+/// from which a recovery can restore it.
 pub(in crate::live) fn add(run: &Run, round: usize) -> Result<(), Failure> {
     let snapshot = format!("{SOURCE}@round-{round}");
     let clone = format!("{CLONE}{round}");

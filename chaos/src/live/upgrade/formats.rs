@@ -1,7 +1,8 @@
-//! Checks that an upgrade to the test-only level uses each of that level's formats, and none too early.
+//! Checks that an upgrade to the test-only feature level uses each of that level's new formats, and none too early.
+//! These are a metadata command with a new field, a record on the devices, and a message from clients to nodes.
 //!
-//! The stored formats wait for the end of the upgrade. The message depends on the version that a connection has
-//! negotiated, so two new programs exchange it before that.
+//! The stored formats may be used only after the upgrade is finished. The message depends on the version that a
+//! connection has negotiated, so two new programs exchange it before that.
 
 use std::fs;
 
@@ -18,14 +19,14 @@ use crate::live::recover::{command, load_until};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
 
-/// Checks that the old programs do not exchange the message, although all clients reconnect.
+/// Checks that the old programs do not exchange the test-only message, even when all clients reconnect.
 pub(super) fn check_no_message(run: &mut Run) -> Result<(), Failure> {
     let before = messages(run);
     run.step("crash", None, crash_nodes)?;
     expect_use("message", messages(run) > before, false)
 }
 
-/// Checks that the clients send the message when they reconnect.
+/// Checks that the clients send the test-only message when they reconnect.
 pub(super) fn check_message(run: &mut Run) -> Result<(), Failure> {
     let before = messages(run);
     let reconnect = |run: &mut Run| {
@@ -37,7 +38,7 @@ pub(super) fn check_message(run: &mut Run) -> Result<(), Failure> {
     run.step("crash", None, reconnect).map(drop)
 }
 
-/// Checks that the command, the field and the device record are in use if, and only if, the upgrade `is_finished`.
+/// Checks that the test-only command, field and device record are in use if, and only if, the upgrade `is_finished`.
 pub(super) fn check_stored(run: &mut Run, is_finished: bool) -> Result<(), Failure> {
     let check = |run: &mut Run| {
         expect_use("command with its field", has_field(run)?, is_finished)?;
@@ -64,7 +65,8 @@ fn messages(run: &Run) -> usize {
     .sum()
 }
 
-/// Only the command sets the field, so the field is evidence of both.
+/// Returns whether a backup of the metadata has the test-only field. Only the test-only command sets it, so the field
+/// shows that both were used.
 fn has_field(run: &Run) -> Result<bool, Failure> {
     let path = run.cluster.dir().join("formats.backup").display().to_string();
     command(run, &["meta", "backup", &path])?;
@@ -73,7 +75,8 @@ fn has_field(run: &Run) -> Result<bool, Failure> {
     Ok(state.volumes().values().any(|it| it.test_level_noted_ms.is_some()))
 }
 
-/// Restarts the first node, because a device can't be inspected while it is served.
+/// Returns whether the device of the first node has the test-only record. Restarts that node, because a device can't be
+/// inspected while it is served.
 fn has_record(run: &mut Run) -> Result<bool, Failure> {
     let (node, path) = (Part::Node(1), run.cluster.device(1));
     run.stop(node)?;

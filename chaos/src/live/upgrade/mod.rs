@@ -61,11 +61,12 @@ pub(super) fn prepare(options: &mut RunOptions, programs: &Programs) {
     rekey::prepare(options);
     options.volumes[0].kek = None;
     options.cluster.program = programs.old_path().into();
-    // Shims and proxies would only add to the longest I/O.
+    // Run without shims and proxies, whose latency would distort the measurement of the longest I/O.
     (options.has_shims, options.has_proxies) = (false, false);
 }
 
-/// The longest I/O, if this is the table of an upgrade.
+/// Returns a summary of the longest I/O in each orderly step of an upgrade, or `None` if `table` is from another
+/// scenario.
 pub fn summary(table: &Table) -> Option<String> {
     let orderly = table.rows().iter().filter(|row| row.fault.starts_with(ORDERLY));
     let each = Vec::from_iter(orderly.map(|row| {
@@ -92,7 +93,8 @@ pub(super) fn play(run: &mut Run, programs: &Programs) -> Result<(), Failure> {
         let mut parts = run.cluster.running();
         while !parts.is_empty() {
             let part = parts.swap_remove(run.rng.index(parts.len()));
-            // Later passes also make each program recover from a crash of the other.
+            // The first pass replaces each process cleanly, and then crashes it. Later passes sometimes crash it
+            // instead of stopping it, so that each program must recover from a crash of the other.
             let is_orderly = pass == 0 || run.rng.chance(2, 3);
             if is_orderly {
                 replace(run, part)?;
@@ -161,8 +163,8 @@ fn crash(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
     start(run, parts)
 }
 
-/// Starts `parts` and waits for them. A short outage raises no problem in the cluster, so a step would not wait for its
-/// end.
+/// Starts `parts`, and waits until they serve metrics. The health check at the end of a step would not wait for them,
+/// because the cluster reports no problem for a short outage.
 fn start(run: &mut Run, parts: &[Part]) -> Result<(), Failure> {
     run.start_all(parts)?;
     load_until(run, "all processes serve their metrics", |run| {

@@ -5,7 +5,7 @@ use super::search::Scope;
 use super::world::{A, FIRST, Power, Step, Version, World};
 use crate::model::state::Set;
 
-/// The block on one device. A loss marker (rule 37) is a damaged block.
+/// The state of the model's single block on one device. A loss marker (rule 37) is modelled as a damaged block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) struct Block {
     pub(super) version: Version,
@@ -35,11 +35,12 @@ pub(super) struct Disk {
     pub(super) has_replica: bool,
     pub(super) block: Block,
     pub(super) watermark: Version,
-    /// The highest version in doubt, or zero. With one block, lower ones decide nothing.
+    /// The highest version that is in doubt, or zero. A write is in doubt if recovery from a crash has skipped it,
+    /// although it may have been acknowledged (rule FD1). With only one block, lower doubts make no difference.
     pub(super) doubt: Version,
     /// The replica is marked as having lost commits.
     pub(super) is_marked: bool,
-    /// The device has lost commits at some time.
+    /// Whether the device has ever lost commits. If so, it also marks a replica that it recreates.
     pub(super) has_lost_commits: bool,
 }
 
@@ -59,12 +60,14 @@ impl Disk {
 pub(super) struct Faulty {
     corruptions_left: u8,
     reverts_left: u8,
-    /// The block before the last batch, if that batch has written data.
+    /// The block as it was before the last committed batch, if that batch has written data. Recovery falls back to it
+    /// if the batch is damaged.
     before_last_batch: Option<Block>,
     /// The state to which the disk may revert.
     earlier: Option<Disk>,
-    /// The lowest count of commits with which the device has started since its last check is below meta's count. The
-    /// holder's grant has the same count: a count that meta has learnt later is treated as unknown.
+    /// Whether meta can detect that the device has lost commits: the device has started, since meta last checked it,
+    /// with a lower commit count than meta has recorded. The holder's grant carries the same recorded count. A count
+    /// that meta has learnt after the grant is treated as unknown.
     pub(super) is_below_meta: bool,
 }
 
@@ -141,7 +144,8 @@ impl World {
         }
     }
 
-    /// Records that the holder has seen a count of commits that a revert would fall below (rule 27).
+    /// Records that `device` has reported its commit count to the holder. If it is the faulty device and later reverts
+    /// to its saved state, the holder can notice the lower count (rule 27).
     pub(super) fn note_response(&mut self, device: u8) {
         self.holder.has_seen_commits |= device == A && self.faulty.earlier.is_some();
     }
@@ -199,12 +203,14 @@ impl World {
         {
             self.skip_last_write(A, old);
         }
-        // The commits of other volumes have raised the count above meta's since the last start.
+        // Model that commits for other volumes have raised the device's count above meta's since the last start. The
+        // loss then stays detectable only because the device reports its lowest count (rule FD2).
         self.faulty.is_below_meta &= self.obeys(Rule::LowestCount);
         self.leave(A);
     }
 
-    /// The node marks the replicas, and then confirms, so that meta resets its count (rule FD2).
+    /// Handles meta's finding that `a` has lost commits (rule FD2). The node first marks its replicas, and then
+    /// confirms the loss, so that meta resets its commit count. If `is_interrupted`, the node crashes between the two.
     pub(super) fn register(&mut self, is_interrupted: bool) {
         let marks_first = self.obeys(Rule::MarkFirst);
         if self.obeys(Rule::MarkReplicas) && (marks_first || !is_interrupted) {
@@ -219,7 +225,7 @@ impl World {
         (disk.has_lost_commits, disk.is_marked) = (true, disk.has_replica);
     }
 
-    /// Clears state that no later step can use, so that the search finds more states equal.
+    /// Clears state that no later step can use, so that the search has fewer distinct states to visit.
     pub(super) fn forget_unusable(&mut self) {
         if self.faulty.corruptions_left == 0 && !self.disk(A).block.is_damaged {
             self.faulty.before_last_batch = None;

@@ -1,7 +1,9 @@
-//! The holder's decisions (rules FD3 to FD9), and the end of a wait in meta.
+//! The holder's decisions in the model of faulty disks (rules FD3 to FD9), and the ways in which meta ends a group's
+//! wait for missing devices.
 //!
-//! Until the group is served, the holder decides from what the connected devices have at that moment. That hides no
-//! failure: a device that crashes is disconnected, and damage that a list has missed is the same as damage after it.
+//! Until the group is served, the modelled holder reads the current state of the connected devices directly, instead of
+//! keeping lists of their blocks. This simplification hides no failure: a device that crashes is disconnected, and
+//! damage that a list would have missed is equivalent to damage that occurs after the list was made.
 
 use super::device::Block;
 use super::promises::Harm;
@@ -9,7 +11,7 @@ use super::rules::Rule;
 use super::world::{A, ALL, Power, Step, Version, World};
 use crate::model::state::{Set, WRITE_QUORUM};
 
-/// The reason for a wait.
+/// The reason why a group waits for a missing device or an operator (rule FD8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
     DamagedBlocks,
@@ -22,7 +24,7 @@ pub(super) enum Cause {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     Guest,
-    /// An early read returns when its write-back is acknowledged (rule 70).
+    /// The write-back of an early read. The read returns when this write is acknowledged (rule 70).
     EarlyRead,
     /// Intact content replaces a damaged version that was never acknowledged (rule FD6).
     Repair,
@@ -31,24 +33,29 @@ pub(super) enum Purpose {
 /// The memory of the current holder.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Holder {
-    /// The last version of earlier generations.
+    /// The last version that earlier holders have issued. All higher versions are this holder's own.
     inherited: Version,
     pub(super) joined: Set,
     pub(super) is_served: bool,
     /// The members of a served group that have the newest acknowledged version, or that of the open write.
     pub(super) complete: Set,
-    /// The lowest watermark in the comparison after which the group was served, if a device was outside it.
+    /// The lowest watermark among the members when they were last compared. Recorded only if a device was outside the
+    /// in-sync set then, because it is used only to compare a joining member.
     compared_above: Version,
     /// The open write, whose version is the last one issued, and the devices that have responded to it.
     pub(super) open: Option<Purpose>,
     pub(super) durable: Set,
-    /// A bit for each [`Cause`] whose wait has ended. A wait for other devices or other writes is a new one.
+    /// One bit for each [`Cause`] whose wait meta has ended. The bits are cleared when the connected devices or the
+    /// damage change, because that starts a new wait.
     pub(super) ended: u8,
-    /// A wait may have given up writes of this generation, which a resync copy can't replace (rule 21).
+    /// Whether ending a wait may have discarded writes of this holder's own generation. A resync copy can't undo such
+    /// writes on a returning device (rule 21).
     has_dropped_writes: bool,
-    /// The group has continued without such writes, so the holder waits for a new generation.
+    /// Whether the group has continued without writes that this holder has issued. The holder then takes no further
+    /// step, and a new generation must take over (rule FD8).
     pub(super) must_renew: bool,
-    /// `a` has responded since the state to which it may revert.
+    /// Whether the faulty device `a` has responded to this holder since its disk was saved for a revert. If so, the
+    /// holder will notice the revert.
     pub(super) has_seen_commits: bool,
     /// `a` will come back, or has come back, with fewer commits than this holder has seen, and is not marked yet.
     pub(super) sees_loss: bool,
@@ -72,9 +79,10 @@ impl Holder {
 enum Comparison {
     /// More members or responses are needed.
     Incomplete,
-    /// Nothing is copied, admitted, ejected or read.
+    /// The group waits for this cause. Meanwhile nothing is copied, admitted, ejected or read.
     Waits(Cause),
-    /// The newest version is damaged and was never acknowledged. The content of this one replaces it.
+    /// The newest version is damaged and was never acknowledged. The holder must replace it by writing back the content
+    /// of the given older version (rule FD6).
     WriteBack(Version),
     /// The `compared` members must all get `base`, which is a loss marker if it is damaged.
     Base {
@@ -93,7 +101,7 @@ impl World {
         self.present() != self.in_sync
     }
 
-    /// Returns `S(I)`.
+    /// Returns `S(I)`, the number of in-sync members that an attachment must seal.
     fn seal_quorum(&self) -> usize {
         self.in_sync.len() + 1 - WRITE_QUORUM
     }
@@ -172,7 +180,7 @@ impl World {
         (older.len() >= self.seal_quorum()).then_some(Comparison::WriteBack(intact.version))
     }
 
-    /// Returns what is copied to a device that lacks the block, if that is known.
+    /// Returns the block that the holder copies to devices that lack it, or `None` if the holder can't tell yet.
     pub(super) fn base(&self) -> Option<Block> {
         if !self.holder.is_served {
             return match self.compare() {
@@ -181,7 +189,8 @@ impl World {
             };
         }
         let sources = self.holder.complete.and(self.holder.joined);
-        // Any source will do. One that has not received the open write yet is the worst case.
+        // The holder may copy from any of these sources, so model the worst case: a source that has not received the
+        // open write yet.
         let intact = self.blocks(sources).filter(|block| !block.is_damaged).min();
         let uncompared = self
             .present()
@@ -282,7 +291,8 @@ impl World {
         if !base.is_damaged {
             return steps.extend(good.iter().map(Step::Read));
         }
-        // Rule FD7. A joining member that has the block is admitted, and then read.
+        // The block is lost, so a read waits or fails (rule FD7). The exception is a joining member with a better copy,
+        // which is first admitted and then read.
         if !self.blocks(holder.joined).any(|block| block.supersedes(base)) {
             let awaited = ALL.minus(holder.joined).filter(|device| self.disk(device).has_replica);
             let waits = !awaited.is_empty() && !self.has_ended(Cause::DamagedBlocks) && self.obeys(Rule::AwaitCopy);
@@ -313,7 +323,8 @@ impl World {
         if is_higher && is_undecided {
             return;
         }
-        // A higher version of a lost block may be its last copy, or a write that was discarded long ago.
+        // If the group has lost the block, keep the joining member's higher version for now. It may be the last good
+        // copy, or a write that was discarded long ago.
         let is_kept = is_higher && base.is_damaged;
         let may_wait = self.is_member_missing() && !self.has_ended(Cause::UndecidedWrites);
         if is_kept && may_wait && self.obeys(Rule::HigherStandIn) {

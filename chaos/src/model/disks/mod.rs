@@ -1,4 +1,4 @@
-//! Model of one faulty disk beside crashes and power cuts (`proto/RULES.md`, FD1 to FD9).
+//! Model of a group with one faulty disk, combined with crashes and power cuts (`proto/RULES.md`, FD1 to FD9).
 //!
 //! The model has one group with one block, on the devices `a`, `b` and `c`. The write quorum is two, and the disk of
 //! `a` is the faulty one. Any device may go away, or lose power in the middle of a write. A new holder may replace the

@@ -1,4 +1,5 @@
-//! The observer of the model of faulty disks: the promises, and their exceptions. No rule reads its state.
+//! The invariants (*promises*) of the model of faulty disks, their documented exceptions, and the observer that checks
+//! them. No protocol rule reads the observer's state.
 
 use std::fmt;
 
@@ -45,25 +46,29 @@ impl fmt::Display for Harm {
     }
 }
 
-/// The results that the guest's next read may have.
+/// The observer's record of which results the guest's next read may have.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Watch {
     /// The content of each version, named by the version of the guest's write. A write-back repeats earlier content.
     contents: [Version; VERSIONS],
     /// A bit for each content that a read may return: what was last acknowledged or read, and the writes since.
     allowed: u8,
-    /// A wait has ended, so a read may fail.
+    /// Whether a read may return an error, because a wait for a missing device has timed out or an operator has
+    /// accepted a loss.
     may_fail: bool,
     pub(super) has_fault: bool,
-    /// Only the current holder can notice a revert, and it has not reached the device yet.
+    /// Whether only the current holder can notice that the disk has reverted, and has not reconnected to the device
+    /// yet. If the holder dies now, the revert stays unnoticed.
     depends_on_holder: bool,
-    /// Neither meta nor a holder could notice a revert. From then on only rule FD9 protects data.
+    /// Whether the disk has reverted without meta or a holder being able to notice. From then on only rule FD9 protects
+    /// data.
     is_revert_unnoticed: bool,
     /// A holder has reported that the group has lost writes.
     pub(super) is_loss_reported: bool,
 }
 
-/// The value of [`Watch::allowed`] after a loss that is an exception, until the next read or acknowledged write.
+/// The value of [`Watch::allowed`] that lets a read return any content. It applies after a loss that the guarantees
+/// permit, until the next read or acknowledged write.
 const ANYTHING: u8 = u8::MAX;
 
 impl Watch {
@@ -106,8 +111,8 @@ impl Watch {
         Ok(())
     }
 
-    /// The exception for a wait that has timed out. It does not apply without a faulty disk, and a wait for damaged
-    /// blocks excuses only errors.
+    /// Relaxes the checks after a wait has timed out, but only if the disk has had a fault. After a wait for damaged
+    /// blocks a read may fail. After a wait for undecided writes it may also return any content.
     pub(super) fn timed_out(&mut self, cause: Cause) {
         match cause {
             Cause::DamagedBlocks if self.has_fault => self.may_fail = true,
@@ -116,13 +121,15 @@ impl Watch {
         }
     }
 
-    /// The exception for a loss that an operator has accepted.
+    /// Relaxes the checks after an operator has accepted a loss: the next read may fail, or return any content. Needing
+    /// an operator is itself a violation if the disk has had no fault.
     pub(super) fn accepted_loss(&mut self) -> Result<(), Harm> {
         (self.allowed, self.may_fail) = (ANYTHING, true);
         ensure(self.has_fault, Harm::NeedsOperator)
     }
 
-    /// The exception for an unnoticed revert. It applies unless meta or the holder has seen a higher count of commits.
+    /// Records that the faulty disk has reverted to an earlier state. The checks are relaxed if nobody can notice that,
+    /// because neither meta nor the holder has seen a higher commit count.
     pub(super) fn reverted(&mut self, is_below_meta: bool, is_below_holder: bool) {
         self.has_fault = true;
         self.depends_on_holder = !is_below_meta && is_below_holder;
@@ -137,8 +144,9 @@ impl Watch {
         self.is_revert_unnoticed |= std::mem::take(&mut self.depends_on_holder);
     }
 
-    /// Only the limit of rule 72 excuses a difference: the watermarks have passed an unnoticed loss before any holder
-    /// has compared the returning member.
+    /// Checks the admission of a member whose data differs from the group's. That is a violation, except for a known
+    /// limit of rule 72: after an unnoticed revert, the watermarks may pass the lost write before any holder has
+    /// compared the returning member.
     pub(super) fn admitted_unequal(&self) -> Result<(), Harm> {
         ensure(self.is_revert_unnoticed && !self.is_loss_reported, Harm::Unequal)
     }
@@ -171,9 +179,9 @@ impl World {
         )
     }
 
-    /// Checks that the holder serves the group and completes a read, whichever device stays away. If none does, no wait
-    /// may have to be ended, unless a revert was unnoticed. An error has the steps that were taken, each with the state
-    /// before it.
+    /// Checks that the holder can serve the group and complete a read, with all devices present and with each single
+    /// device away. With all present, that must work without a timeout or an operator, unless a revert was unnoticed.
+    /// An error includes the steps that were taken, each with the state before it.
     ///
     /// To save time, this is checked only if the holder has just started, or if `last` has brought an incomplete member
     /// back to an idle served group. A holder may start after any step, so that covers all durable states.

@@ -20,19 +20,19 @@ pub struct Scope {
     pub name: &'static str,
     /// Number of writes, including write-backs. At most four, so that a set of versions fits into a byte.
     pub writes: u8,
-    /// Number of corruptions of the block, or of a record page.
+    /// Maximum number of times that the faulty disk corrupts the block, or the record page of its last batch.
     pub corruptions: u8,
-    /// Number of returns of the disk to an earlier state.
+    /// Maximum number of times that the faulty disk reverts to an earlier state.
     pub reverts: u8,
-    /// The faulty device starts without a replica.
+    /// Whether the faulty device starts as a spare, without a replica.
     pub starts_as_spare: bool,
-    /// A watermark may reach only some of the members.
+    /// Whether a new watermark may reach only some of the members.
     pub splits_watermarks: bool,
     /// The search stops after this many states.
     pub states_max: u64,
 }
 
-/// No disk is faulty.
+/// The scope with crashes and power cuts only, in which no disk is faulty.
 pub const POWER_CUTS: Scope = Scope {
     name: "power cuts",
     writes: 1,
@@ -43,21 +43,21 @@ pub const POWER_CUTS: Scope = Scope {
     states_max: u64::MAX,
 };
 
-/// The disk corrupts the block or a record page.
+/// The scope in which the faulty disk corrupts the block or a record page once.
 pub const CORRUPTION: Scope = Scope {
     name: "corruption",
     corruptions: 1,
     ..POWER_CUTS
 };
 
-/// The disk returns to an earlier state.
+/// The scope in which the faulty disk reverts to an earlier state once.
 pub const REVERT: Scope = Scope {
     name: "revert",
     reverts: 1,
     ..POWER_CUTS
 };
 
-/// The disk may return to a state without a replica.
+/// The scope in which the faulty device starts as a spare, so that its disk may revert to a state without a replica.
 pub const SPARE: Scope = Scope {
     name: "revert of a spare",
     starts_as_spare: true,
@@ -65,7 +65,8 @@ pub const SPARE: Scope = Scope {
     ..REVERT
 };
 
-/// The disk may corrupt the copy that fills it.
+/// The scope in which the faulty device starts as a spare, so that its disk may corrupt the copy with which it joins
+/// the group.
 const CORRUPT_SPARE: Scope = Scope {
     name: "corruption of a spare",
     starts_as_spare: true,
@@ -73,7 +74,7 @@ const CORRUPT_SPARE: Scope = Scope {
     ..CORRUPTION
 };
 
-/// A second write, such as the write-back of an early read, follows the one that is corrupted.
+/// Like [`CORRUPTION`], with a second write after the corrupted one, such as the write-back of an early read.
 pub const TWO_WRITES: Scope = Scope {
     name: "corruption with two writes",
     writes: 2,
@@ -216,7 +217,8 @@ fn wander(mut world: World, rng: &mut Rng) -> Option<Vec<Step>> {
     None
 }
 
-/// Returns the relative frequency of a step. Steps that are used up, or that end most checks, are rare.
+/// Returns the relative frequency of a step in random walks. Two kinds of step are rare: those with a limited budget,
+/// and those after which most checks no longer apply.
 fn weight(step: Step) -> u32 {
     match step {
         Step::CorruptPage | Step::Revert { .. } | Step::TimeOut(_) | Step::AcceptLoss(_) => 1,

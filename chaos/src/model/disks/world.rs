@@ -20,10 +20,10 @@ pub(super) const A: u8 = 0;
 pub(super) type Version = u8;
 /// The version that the block has at the start.
 pub(super) const FIRST: Version = 1;
-/// A set of versions fits into a byte.
+/// Upper bound on the number of versions, chosen so that a set of versions fits into a byte.
 pub(super) const VERSIONS: usize = 8;
 
-/// One transition. A number is a device.
+/// One transition of the model. A `u8` argument is the number of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     /// The holder dies, and the next one is granted.
@@ -62,15 +62,17 @@ pub(super) enum Step {
     Corrupt,
     /// `a` crashes, and the record page of its last batch is corrupted.
     CorruptPage,
-    /// `a` is in the state to which it will revert.
+    /// The current state of `a`'s disk is saved, so that a later `Revert` can return to it.
     SnapshotDisk,
-    /// `a` restarts with an earlier state. Meta's count of its commits lags, so the loss may or may not be below it.
+    /// `a` restarts from the saved earlier state of its disk. Meta's record of the device's commit count lags behind,
+    /// so the reverted count may or may not be below it.
     Revert {
         is_below_meta: bool,
     },
-    /// `a` crashes and recovers. For the other devices that is the same as `Leave`.
+    /// `a` crashes and recovers. The other devices need no such step, because for them a crash is the same as `Leave`.
     Restart,
-    /// Meta finds that `a` has lost commits. If the node is interrupted, it has done only the first half.
+    /// `a` registers, and meta finds that it has lost commits. The node then marks its replicas and confirms the loss
+    /// to meta. If it is interrupted, it does only the first of the two.
     Register {
         is_interrupted: bool,
     },
@@ -89,16 +91,16 @@ pub(super) struct World {
     pub(super) without: Option<Rule>,
     pub(super) disks: [Disk; 3],
     pub(super) faulty: Faulty,
-    /// Every other device is joining while the holder is connected to it.
+    /// The in-sync members. Any other device counts as a joining member while the holder is connected to it.
     pub(super) in_sync: Set,
-    /// The devices whose watermark is from before the end of a wait (rule 72).
+    /// The devices whose watermark must be ignored, because it dates from before meta ended a wait (rules FD8 and 72).
     pub(super) rewritten: Set,
     pub(super) holder: Holder,
     /// The last version that was issued.
     pub(super) issued: Version,
     /// The last version that the scope allows. A write-back of rule FD6 may exceed it by one.
     pub(super) issued_max: Version,
-    /// A watermark may reach only some of the members.
+    /// Whether a new watermark may reach only some of the members.
     pub(super) splits_watermarks: bool,
     pub(super) watch: Watch,
 }
@@ -150,7 +152,8 @@ impl World {
         let mut next = *self;
         let relies_on_base = matches!(step, Step::Copy(..) | Step::Admit(_) | Step::Eject(_));
         if relies_on_base && self.base().is_some_and(|base| base.is_damaged) {
-            // The model assumes that a loss is found after the next batch. An idle device writes one after 100 ms.
+            // The model assumes that `a` has committed another batch by the time the holder acts on a lost block. In
+            // production even an idle device commits one after 100 ms.
             next.confirm_last_batch();
         }
         match step {

@@ -1,7 +1,9 @@
-//! New guests that meet a living one in the guest fencing model (D10, D12), and live migrations over NBD (D11).
+//! The part of the guest fencing model in which a new guest claims a disk that a living guest still has (D10, D12).
+//! Also covers live migrations over NBD (D11).
 //!
-//! The leader's finding is an input here. It is never certain at a guest's first claim. After that it is true, except
-//! for some guests, which are wrongly informed that their predecessor is dead.
+//! The leader's finding on whether the current guest is alive is an input of the model. At a guest's first claim the
+//! finding is "unknown", and afterwards it is correct. The exception is guests with `finds_owner_dead`, whose
+//! predecessor always counts as dead, even if it is alive.
 
 use cairn_meta::state::guests::Liveness;
 use cairn_proto::guests::{Claim, ClaimKind, ClaimTerms, Ruling, Verdict};
@@ -45,7 +47,8 @@ impl World {
             Verdict::Granted if self.vms[vm].is_refused && !self.vms[vm].is_dead => {
                 Some("was refused, and gets the disk later")
             }
-            // A target that began to read while another VM had the disk is a reader like any other (D5).
+            // A migration target that began to read while another VM had the disk counts as an ordinary second reader
+            // (D5), so it may be refused.
             Verdict::Busy(_) if is_kin && !self.vms[vm].is_reader => {
                 Some("is refused, although it is the target of a migration")
             }

@@ -16,7 +16,8 @@ use super::world::World;
 pub(super) struct Device {
     /// The device's plug policy. It becomes `Resumed` once the kernel has the device.
     pub(super) plug: PlugPolicy,
-    /// The first device of its VM, if that VM can be migrated.
+    /// The index of the first block device of this device's VM, which identifies the VM across migrations. `None` if
+    /// the VM can't be migrated.
     family: Option<usize>,
     /// The target of the device's migration, if one has begun.
     target: Option<usize>,
@@ -42,7 +43,7 @@ impl World {
             target: None,
             is_stopped: false,
         });
-        // Until its VM arrives, only udev reads a target.
+        // A migration target counts as a read-only tool, because only udev reads the device until the VM arrives.
         let is_tool = family.is_some_and(|first| first != vm);
         self.vms.push(Vm {
             export,
@@ -95,7 +96,8 @@ impl World {
         self.close(connection, true);
     }
 
-    /// The next step of a migration. The platform does not know whether the VM still has its disk.
+    /// Takes the next step in migrating the VM of the block device `source`: creates the target device, aborts the
+    /// migration, or moves the VM. The platform does not know whether the VM still has its disk.
     pub(super) fn move_device(&mut self, source: usize, export: usize, pick: usize) {
         let family = self.device(source).family;
         if family.is_none() || !self.may_send(source) || self.vms[source].is_tool {

@@ -114,7 +114,7 @@ impl World {
         self.tell(export, GuestEvent::Arrived(SessionId(connection as u64), arrival));
     }
 
-    /// The end of the last connection releases the volume.
+    /// Closes `connection`. If it was the export's last connection, the export releases the volume.
     pub(super) fn close(&mut self, connection: usize, said_goodbye: bool) {
         let session = SessionId(connection as u64);
         self.close_with(
@@ -214,7 +214,8 @@ impl World {
     fn end_attachment(&mut self, export: usize) {
         (self.exports[export].attachment, self.exports[export].attaching) = (None, None);
         self.excuse_readers(export);
-        // Probes go on beside the next holder.
+        // Fail the running operations, except for probes: they need no attachment, so they continue under the next
+        // holder.
         while let Some(at) = self.exports[export]
             .running
             .iter()
@@ -330,7 +331,8 @@ impl World {
         }
     }
 
-    /// A late claim may note a reader that no export knows. That guest's next attempt fails.
+    /// Delivers to meta a claim whose export has stopped waiting for the ruling. Meta may then record the guest as a
+    /// second reader without any export knowing of it, so the guest's next request may fail.
     pub(super) fn late_claim(&mut self) {
         let Some(claim) = self.late.take() else { return };
         self.say(format_args!("an old claim reaches meta"));
@@ -393,7 +395,8 @@ impl World {
         }
     }
 
-    /// A new run gets the NBD connections with their unread requests, if all can go (D9).
+    /// Replaces the export by a new process, which inherits the NBD connections with their unread requests (D9). Does
+    /// nothing unless all connections can be handed over.
     pub(super) fn take_over(&mut self, export: usize) {
         let pack = |at: usize| {
             let carried = self.exports[export].gate.takeover_state(SessionId(at as u64))?;
@@ -412,7 +415,8 @@ impl World {
             self.say(format_args!("E{export} takes connection {at} over"));
             carried.turn.take_if(|_| self.lacks(Rule::CarriedTurn));
             self.connections[at].is_open = true;
-            // D2: the new run knows only the guests for which it claims.
+            // The new process knows only the guests for which it claims the disk, so only their clean disconnects are
+            // sure to count (D2).
             self.connections[at].is_answered &= carried.has_disk;
             self.arrive(at, false);
             self.tell(export, GuestEvent::TransferredIn(SessionId(at as u64), carried));
@@ -422,7 +426,8 @@ impl World {
         }
     }
 
-    /// A probe attaches a volume that nobody holds.
+    /// Lets `export` attach the volume for a probe, if nobody holds the volume. That must not take the disk from its
+    /// guest (D3).
     pub(super) fn probe(&mut self, export: usize) {
         let state = &self.exports[export];
         if self.holder.is_some() || state.attachment.is_some() || state.attaching.is_some() {
@@ -441,7 +446,8 @@ impl World {
         self.handle_command(export);
     }
 
-    /// Carries out the outputs of an export's gate. As in the core, all effects come before the driver's actions.
+    /// Carries out the effects that an export's gate has produced. As in the client core, the actions for the driver
+    /// come after all other effects.
     fn handle_command(&mut self, export: usize) {
         let mut actions = Vec::new();
         while let Some(effect) = self.exports[export].gate.poll_effect() {

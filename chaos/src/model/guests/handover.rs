@@ -12,7 +12,8 @@ impl World {
         RingPosition::of(&[self.vms[vm].ring_index]).filter(|_| self.is_vhost)
     }
 
-    /// The source stops its rings. The target gets its memory, and starts when it takes its first step.
+    /// Migrates the VM `source` to `export`, whether or not it has the disk. The source stops its rings. The target
+    /// gets a copy of the source's memory, and starts to run with its first request.
     pub(super) fn move_carelessly(&mut self, source: usize, export: usize, pick: usize) {
         self.finish(source);
         let target = self.vms.len();
@@ -36,7 +37,8 @@ impl World {
             };
             self.close_with(connection, event);
         }
-        // An export forgets how a reader stands when its session ends.
+        // When a session ends, the export forgets that its guest was a second reader (D5), so that guest may get an
+        // error later.
         self.vms[source].is_excused |= self.vms[source].is_reader;
         self.vms[source].is_dead = is_saved;
         let mut moved = Vm::default();

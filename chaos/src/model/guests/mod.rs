@@ -92,8 +92,9 @@ pub struct Found {
     pub story: Vec<String>,
 }
 
-/// Takes random walks until one does harm. The seeds take turns between the frontends of VMs, and each has a walk with
-/// block devices too. Without a rule, only the walks that are about it are taken.
+/// Takes random walks until one violates an invariant, and returns that walk without its needless steps. Each seed has
+/// two walks: one with VMs, whose protocol rotates with the seed, and one with block devices. If a rule is disabled,
+/// only the walks to which that rule applies are taken.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<Found> {
     let walks = seeds.flat_map(|seed| [(seed, PORTS[seed as usize % PORTS.len()]), (seed, Protocol::Block)]);
     let is_about = |protocol| match without {

@@ -10,7 +10,8 @@ use super::devices::Device;
 use super::world::World;
 
 pub(super) const VMS_MAX: usize = 6;
-/// Connections that a guest may need for one request, when nothing else happens.
+/// Maximum number of attempts, each possibly on a new connection, that a guest may need for one request if there are no
+/// further faults.
 const ATTEMPTS_MAX: usize = 5;
 
 /// A modelled guest. Its identity is its process or, over TCP, its guest ID.
@@ -21,16 +22,17 @@ pub(super) struct Vm {
     /// Whether the guest is a tool, which only reads.
     pub(super) is_tool: bool,
     pub(super) is_dead: bool,
-    /// Whether the guest may rightly get an error.
+    /// Whether an error for this guest is legitimate, for example because another guest has used the disk.
     pub(super) is_excused: bool,
-    /// Whether the guest reads beside another one, and so depends on the export's attachment.
+    /// Whether the guest is a second reader of a disk that another guest has (D5). Its access then lasts only as long
+    /// as the export's attachment.
     pub(super) is_reader: bool,
     /// The position of the guest's vhost-user ring.
     pub(super) ring_index: u16,
     pub(super) memory: Option<usize>,
     pub(super) open: Option<Request>,
     pub(super) connection: Option<usize>,
-    /// The first guest of this VM, which stands for the VM's UUID.
+    /// The index of the first guest of this VM, which migration targets inherit. It stands in for the VM's UUID.
     pub(super) family: usize,
     /// Whether the VM was started to receive another VM's memory.
     pub(super) is_incoming: bool,
@@ -51,7 +53,7 @@ pub(super) struct Vm {
 pub(super) struct Memory {
     /// Whether another guest has written since this view was cached.
     pub(super) is_outdated: bool,
-    /// The number of the last write from this memory that has reached the disk.
+    /// The number of the last write that was based on this view and has reached the disk.
     landed: u32,
 }
 
@@ -59,12 +61,13 @@ pub(super) struct Memory {
 pub(super) struct Request {
     number: u32,
     pub(super) connection: usize,
-    /// The memory that a write follows from; `None` for a read.
+    /// For a write, the index of the cached view ([`Memory`]) on which it is based. `None` for a read.
     pub(super) write: Option<usize>,
 }
 
 impl Request {
-    /// A read by which an export claims for an idle guest. The guest gets no answer.
+    /// Returns a read that the export issues itself, in order to claim the disk for an idle guest. The guest gets no
+    /// response.
     pub(super) fn of_export(connection: usize) -> Request {
         Request {
             number: 0,
@@ -135,7 +138,8 @@ impl World {
 
     /// Runs the model until the open request of `vm` has ended.
     pub(super) fn finish(&mut self, vm: usize) {
-        // Each attempt takes a second.
+        // A vhost-user guest may have to wait for the handover timeout. Each attempt advances the clock by a second, so
+        // allow that many more attempts.
         let waits = if self.is_vhost {
             HANDOVER_TIMEOUT.as_secs() as usize
         } else {
@@ -160,7 +164,8 @@ impl World {
         }
     }
 
-    /// Unmounts the disk and says goodbye. If that is sure to reach meta, the guest may use the disk again.
+    /// Lets `vm` unmount the disk and disconnect cleanly. If the disconnect is certain to reach meta, the guest must be
+    /// able to use the disk again later without an error.
     pub(super) fn unplug(&mut self, vm: usize, waits: bool) {
         let Some(connection) = self.connection_of(vm).filter(|_| self.vms[vm].open.is_none()) else {
             return;
@@ -184,7 +189,7 @@ impl World {
         self.vms[vm].is_refused = false;
     }
 
-    /// Opens a second connection, and closes it in order.
+    /// Lets `vm` open a second connection and close it cleanly. That must not count as the guest's departure (D2).
     pub(super) fn visit(&mut self, vm: usize) {
         let connection = self.connect(vm);
         self.say(format_args!("G{vm} closes connection {connection} in order"));
@@ -254,7 +259,8 @@ impl World {
         self.connections[request.connection].is_answered = true;
         let minds_errors = self.minds_errors();
         let guest = &mut self.vms[vm];
-        // No two states of a memory have the same index.
+        // Use the request's unique number as the ring position, so that different states of a VM's memory never have
+        // the same position.
         (guest.open, guest.ring_index) = (None, number as u16);
         if !is_done && minds_errors && !guest.is_excused && !guest.is_tool {
             self.harm

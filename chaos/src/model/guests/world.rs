@@ -18,20 +18,21 @@ enum Kind {
     StartVm,
     /// A guest sends its next request.
     Send,
-    /// A guest sends its next request, and its export does all that follows.
+    /// A guest sends its next request, and its export runs until the request has ended.
     Work,
     /// Like `Work`, while the metadata servers do not respond.
     WorkAlone,
     KillVm,
     Unplug,
-    /// A guest opens and closes a second connection, or over TCP changes its path.
+    /// A guest opens and closes a second connection. Over TCP it switches to another path instead.
     Connect,
     Migrate,
     /// An export reads one request.
     Read,
-    /// A claim, a ruling or an attachment gets one step further.
+    /// One exchange between an export and meta advances: a claim is decided, a ruling is delivered, or an attachment is
+    /// granted.
     Meta,
-    /// A claim gets no answer. It may still reach meta.
+    /// An export stops waiting for the ruling on its claim. The claim may still reach meta later.
     Timeout,
     LateClaim,
     Land,
@@ -71,7 +72,8 @@ pub(super) struct Act {
 }
 
 impl Act {
-    /// Each walk has its own mix of steps. Some stay at one export.
+    /// Draws the `count` steps of a random walk. Each walk has its own weights for the kinds of step, and some walks
+    /// use only one export.
     pub(super) fn draw(rng: &mut Rng, count: usize) -> Vec<Act> {
         let weights = KINDS.map(|(_, weight)| weight * rng.pick(&[1, 3, 6]));
         let exports = *rng.pick(&[1, 2, 2]);
@@ -111,9 +113,9 @@ pub(super) struct World {
     pub(super) record: Guests,
     pub(super) generation: Generation,
     pub(super) holder: Option<ClientId>,
-    /// The turn whose guest the leader believes dead.
+    /// The turn (one guest's period of having the disk) whose guest the leader believes to be dead.
     pub(super) dead: Option<GuestTurn>,
-    /// A claim whose sender has given up.
+    /// A claim that has timed out at its export, and may still reach meta.
     pub(super) late: Option<(Claim, ClaimTerms)>,
     pub(super) exports: Vec<Export>,
     pub(super) vms: Vec<Vm>,
@@ -138,7 +140,8 @@ impl World {
         }
     }
 
-    /// Takes the steps `acts`. Returns their description, if they do harm or leave a request without a response.
+    /// Takes the steps `acts`. Returns their description if they violate an invariant or leave a request without a
+    /// response, and `None` otherwise.
     pub(super) fn play(mut self, acts: &[Act]) -> Option<Vec<String>> {
         for act in acts {
             if self.harm.is_none() {
@@ -203,7 +206,7 @@ impl World {
             Kind::KillVm => self.kill_vm(vm),
             Kind::Unplug | Kind::Connect if self.is_tcp => self.change_path(vm, export),
             Kind::Connect | Kind::Migrate if self.is_vhost => self.move_carelessly(vm, export, pick),
-            // The platform changes no disks during a migration.
+            // The platform does not unplug a disk from a VM that is still being migrated.
             Kind::Unplug if !self.is_vhost && self.vms[vm].is_incoming && self.record.name() != Some(name_of(vm)) => {}
             Kind::Unplug => self.unplug(vm, coin),
             Kind::Connect => self.visit(vm),
@@ -217,7 +220,8 @@ impl World {
         self.without == Some(rule)
     }
 
-    /// Whether a needless error counts as harm. If the disabled rule is one for safety, only damage counts.
+    /// Whether a needless error counts as a violation in this walk. If the disabled rule exists to prevent damage, only
+    /// damage counts.
     pub(super) fn minds_errors(&self) -> bool {
         use Rule::{First, Goodbye, Heir, Lasts, Living, Probe, Reads};
         matches!(

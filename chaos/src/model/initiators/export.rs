@@ -197,7 +197,8 @@ impl World {
         }
     }
 
-    /// Replaces the holder's attachment. Its operations are repeated, even if they `have_landed` without a response.
+    /// Gives the holding export a new generation, under which it repeats its running operations. If `have_landed` is
+    /// true, the first attempts have already reached the replicas, and only their responses were lost.
     pub(super) fn renew(&mut self, export: usize, have_landed: bool) {
         let run = self.exports[export].portal.run;
         if self.meta.holder() != Some(run) || self.exports[export].attachment != Some(self.sealed) {
@@ -370,7 +371,8 @@ impl World {
                 },
             }
         }
-        // Closing a path polls again, and the resulting notices must not overtake these.
+        // Close paths last. Closing one calls `poll` again, and the notices from that call must not overtake the ones
+        // collected here.
         actions.sort_by_key(|it| matches!(it, GuestAction::Close(_)));
         actions.into_iter().for_each(|action| self.perform(export, action));
     }

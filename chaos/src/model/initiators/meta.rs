@@ -22,9 +22,9 @@ use crate::initiators::{Portal, VOLUME_BYTES};
 use crate::sim::actors::meta::credentials;
 use crate::sim::process::Process;
 
-/// The client that fences a holder which does not confirm a denial.
+/// The client ID of the repair worker, which fences a holder that does not confirm the revocation of a host's access.
 pub(super) const REPAIR_WORKER: ClientId = ClientId([0xff; 16]);
-/// All exports share one credential.
+/// The identity with which exports call meta. All exports share one credential.
 const EXPORT: Process = Process::Client(0);
 const START_UNIX_MS: u64 = 1_800_000_000_000;
 
@@ -186,7 +186,8 @@ impl Meta {
                 .view(cx)
                 .admit_initiator(access, &portal.admission(host).request(cx.state))
         });
-        // An export that is not a path yet refuses the host with a retryable error.
+        // Treat a refusal as no grant: an export that is not yet registered as a path of the volume rejects the host
+        // with a retryable error.
         response.ok()?.grant
     }
 
@@ -197,7 +198,8 @@ impl Meta {
         response.expect("the export is registered").volumes.pop()
     }
 
-    /// Decides a claim. `always_moves` overrides the leader's finding about the serving export.
+    /// Lets meta decide a claim. With `always_moves`, the export that serves the volume counts as dead whatever the
+    /// leader has found, so that the volume moves to the claiming export.
     pub(super) fn decide(&mut self, claim: Claim, terms: ClaimTerms, always_moves: bool) -> Result<Ruling, Refusal> {
         let mut command = Command::from(ArbitrateClaim::new(VolumeRef::Id(self.id), claim, terms));
         self.call(EXPORT, |leader, cx, access| {

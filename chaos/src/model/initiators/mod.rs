@@ -20,15 +20,17 @@ const STEPS: usize = 150;
 /// A rule for remote hosts that the model can disable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
-    /// A holder confirms a denial only after the host's writes have ended.
+    /// The holder confirms that a host's access is revoked (a *denial*) only after that host's writes have ended.
     Drain,
-    /// A holder confirms a denial only after it has fenced the former holders.
+    /// The holder confirms that a host's access is revoked only after it has fenced the former holders.
     Seal,
-    /// A volume moves only if its hosts can follow.
+    /// A volume moves to another export only if its hosts can follow it there.
     Stay,
-    /// A path is served only after its host has responded to a challenge.
+    /// An export serves a path only after the host has responded to a challenge, which proves that the host still uses
+    /// the path.
     Challenge,
-    /// A challenge is sent only after the former holders are fenced.
+    /// An export challenges a path only after it has fenced the former holders, which could otherwise still serve the
+    /// host.
     LateChallenge,
     /// A compare-and-write locks its block.
     Lock,
@@ -64,8 +66,8 @@ pub const RULES: &[(Rule, &str, &str)] = &[
     (Rule::Lock, "NV7", "a compare-and-write does not lock its block"),
 ];
 
-/// Takes a random walk for each seed, until one breaks a promise. Returns that seed, and a text whose first line is the
-/// violation. The other lines are the steps that it needs.
+/// Takes a random walk for each seed, until one violates an invariant. Returns that seed and a report: the first line
+/// is the violation, and the other lines are the steps needed to reproduce it.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<(u64, String)> {
     let states = [false, true].map(Meta::initial_state);
     seeds.into_iter().find_map(|seed| {

@@ -20,9 +20,9 @@ use super::meta::{Meta, REPAIR_WORKER};
 use crate::initiators::{BLOCKS, DENIALS_COMPLETE, HOSTS, Hosts, INTRUDER, PROGRESS, Portal, Workload, next_command};
 
 const EXPORTS: usize = 2;
-/// The hosts use few blocks, so that their commands meet.
+/// Number of blocks that the hosts use. It is small, so that their commands often conflict.
 const USED_BLOCKS: usize = 2;
-/// Rounds in which an export must run out of work, or the healed world must finish all commands.
+/// Maximum number of rounds until an export is idle, and until all commands have finished once the faults have ended.
 const ROUNDS_MAX: u64 = 200;
 
 #[derive(Clone, Copy, Debug)]
@@ -30,22 +30,23 @@ enum Kind {
     Connect,
     /// A host issues a command.
     Issue,
-    /// A host issues a command, and both exports do all that they can.
+    /// A host issues a command, and both exports run until they are idle.
     Work,
     /// A path stops delivering, and its host may abandon it.
     Stall,
     Resume,
-    /// The holder loses the metadata servers until it counts as down, and the other export loses the replicas. Or that
-    /// partition ends.
+    /// A network partition begins or ends. In it the holding export can't reach the metadata servers, for long enough
+    /// to count as down, and the other export can't reach the replicas.
     Partition,
     Deliver,
     Receive,
-    /// A claim or an attachment gets one step further.
+    /// One exchange between an export and meta advances: a claim is decided, a ruling is delivered, or an attachment is
+    /// granted.
     Meta,
     Timeout,
     LateClaim,
     Execute,
-    /// An export does all that it can, with or without reaching the replicas.
+    /// An export runs until it is idle. In most of these steps its operations do not reach the replicas.
     Settle,
     Report,
     Tick,
@@ -54,7 +55,7 @@ enum Kind {
     Elect,
     /// The operator allows or denies a host.
     Operate,
-    /// The leader advances the denials that no holder confirms.
+    /// The leader takes the next step in fencing a holder that has not confirmed the revocation of a host's access.
     Fence,
     Intrude,
 }
@@ -121,7 +122,7 @@ pub(super) struct World {
     pub(super) blocks: Vec<Bytes>,
     /// The replicas refuse generations below this one.
     pub(super) sealed: Generation,
-    /// A claim whose sender has given up.
+    /// A claim that has timed out at its export, and may still reach meta.
     pub(super) late_claim: Option<(Claim, ClaimTerms)>,
     /// During a partition, the export that reaches only the replicas. The other one reaches only the metadata servers.
     pub(super) isolated: Option<usize>,
@@ -265,7 +266,7 @@ impl World {
         }
     }
 
-    /// Takes the next step of fencing the holder by a repair worker.
+    /// If the revocation of a host's access is pending, takes the next step by which a repair worker fences the holder.
     fn fence(&mut self) {
         let Some(denial) = self.hosts.checker.target().denied().find_map(|it| it.denial) else {
             return;

@@ -1,4 +1,5 @@
-//! The invariants of mirrors. The checker compares the devices with what the guests have written.
+//! The invariants of mirrors, numbered as in `client/backup/mirror/DESIGN.md`. The checker compares the data on the
+//! devices with what the guests have written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +13,24 @@ use super::replicas::Image;
 use super::world::{Scenario, Side};
 use super::{Verdict, require};
 
-/// The contents of a mirror's members, by key.
+/// The contents of a mirror's volumes (its *members*), by member key.
 type Contents = BTreeMap<u64, Image>;
 
 #[derive(Default)]
 pub(super) struct Checker {
     pub(super) sites: [SiteHistory; 2],
-    /// Whether a forced promotion, a demotion or a recovery has suspended invariant 2.
+    /// Whether a forced promotion, a demotion or a recovery has happened. Invariant 2 (at most one primary, and no
+    /// write lost in a switchover) then no longer applies.
     pub(super) is_forced: bool,
     pub(super) has_damage: bool,
     is_hostile: bool,
     has_common_point: bool,
-    /// The number of points at the recovery, which may have lost a commit after which the peer releases older ones.
+    /// The number of points that had been taken when the metadata was recovered. They do not count as common points:
+    /// the recovery may have lost a commit, after which the peer releases the older points.
     points_before_recovery: usize,
     /// The id of each point that was ever taken, and what the guests had written by then. Oldest first.
     points: Vec<(u64, Contents)>,
-    /// The latest contents of a primary.
+    /// The most recent contents of the primary's volumes. A switchover must hand exactly these to the new primary.
     latest: Contents,
 }
 
@@ -36,15 +39,17 @@ pub(super) struct Checker {
 pub(super) struct SiteHistory {
     /// The contents that the guests expect, for each volume that takes guests.
     pub(super) expected: BTreeMap<VolumeId, Image>,
-    /// The states that volumes had when they stopped taking guests, and that the peer has not received.
+    /// The contents that volumes had when they stopped serving guests, as long as the peer has not received them. A
+    /// snapshot must preserve each of them (invariant 4).
     pub(super) unreplicated: Vec<(VolumeId, PointImage)>,
     pub(super) bystanders: Option<Bystanders>,
-    /// The last complete point of each volume that follows.
+    /// The last complete point of each follower volume.
     last_points: BTreeMap<VolumeId, PointImage>,
     /// The mirror at the previous check.
     mirror: Option<Mirror>,
     tickets: BTreeSet<u64>,
-    /// The tickets that were closed before the peer's newest point.
+    /// The tickets (this cluster's requests for a switchover) that were already closed when the peer took its newest
+    /// point.
     outdated_tickets: BTreeSet<u64>,
 }
 
@@ -55,7 +60,8 @@ pub(super) struct PointImage {
     pub(super) image: Image,
 }
 
-/// Returns whether `snapshot` preserves `image`. A recovery gives a snapshot the largest size of its volume.
+/// Returns whether `snapshot` preserves `image`. The snapshot may be longer, because a recovery of the metadata gives
+/// each snapshot the largest size that its volume has had.
 pub(super) fn preserves(snapshot: &Image, image: &Image) -> bool {
     snapshot.starts_with(image)
 }
@@ -117,7 +123,8 @@ impl Checker {
         }
     }
 
-    /// Checks the tickets of the mirror on `side` (rule MR12).
+    /// Records the switchover ticket of the mirror on `side`, and checks that this side makes no new offer for an
+    /// outdated ticket of the peer (rule MR12).
     fn check_tickets(&mut self, side: Side, mirror: &Mirror) -> Verdict {
         self.sites[side].tickets.extend(mirror.ticket.map(|it| it.id));
         let known = self.sites[side].mirror.as_ref().and_then(|it| Some(it.offer?.ticket));
@@ -165,7 +172,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Invariant 2.
+    /// Checks invariant 2: unless an operator has used force, there is at most one primary, and a switchover loses no
+    /// write.
     fn check_primaries(&mut self, clusters: &[Cluster; 2], side: Side) -> Verdict {
         let Some(mirror) = clusters[side]
             .mirror()
@@ -194,7 +202,8 @@ impl Checker {
             .iter()
             .filter(|point| self.position(point.id) >= Some(self.points_before_recovery))
             .any(|point| other.points.iter().any(|it| it.id == point.id));
-        // A round releases a point that it finds damaged, even if another round has copied it before the damage.
+        // Damage excuses the loss of the common point: a round releases a point that it finds damaged, even if an
+        // earlier round had copied that point intact.
         require(
             self.has_common_point || !had_common_point || self.has_damage,
             "the common point is lost",
@@ -251,7 +260,7 @@ impl SiteHistory {
         require(points.len() <= 1, "guests get volumes from different points")
     }
 
-    /// Invariant 4.
+    /// Checks invariant 4: writes that the peer never received are still kept in a snapshot.
     fn check_unreplicated(&self, cluster: &Cluster) -> Verdict {
         let is_kept = |(id, state): &(VolumeId, PointImage)| {
             cluster.state.volumes().get(id).is_some_and(|volume| {
@@ -269,7 +278,8 @@ impl SiteHistory {
         )
     }
 
-    /// Rule MR13: the points are bounded, and a follower keeps its last one until it has committed the next.
+    /// Checks that the number of points is bounded, and that a follower keeps its last point until it has committed the
+    /// next one (rule MR13).
     fn check_points(&self, cluster: &Cluster) -> Verdict {
         let Some((mirror, before)) = cluster.mirror().zip(self.mirror.as_ref()) else {
             return Ok(());

@@ -38,7 +38,7 @@ pub(super) struct Cluster {
     /// The last backup of the metadata. Empty if there is none.
     pub(super) backup: State,
     pub(super) now_ms: u64,
-    /// Whether the checker has yet to see a change.
+    /// Whether the cluster has changed since the checker last examined it.
     pub(super) is_changed: bool,
     replicas: BTreeMap<VolumeId, Replicas>,
     planted: Planted,
@@ -86,7 +86,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Applies an operator's command. If that needs the members at rest, ends the round and repairs them first.
+    /// Applies an operator's command. If the command is refused as busy, fences the running round, brings the mirror's
+    /// volumes to rest (detached, with equal replicas), and tries again.
     pub(super) fn apply_at_rest(&mut self, command: impl Into<Command>) -> Result<(), Refusal> {
         let command = command.into();
         match self.apply(command.clone()) {
@@ -140,7 +141,8 @@ impl Cluster {
         }
     }
 
-    /// Returns a volume's devices for a request. A current holder first delivers its descriptor and table.
+    /// Returns a volume's record and its devices, in order to run a request on them. If the volume has a holder, the
+    /// devices first get the current descriptor and view table, as a real holder would send them.
     pub(super) fn devices(&mut self, id: VolumeId) -> (&Volume, &mut Replicas) {
         self.is_changed = true;
         let volume = &self.state.volumes()[&id];
@@ -185,7 +187,7 @@ impl Cluster {
         Ok(volume.generation)
     }
 
-    /// Detaches the client to which the devices are sealed.
+    /// Detaches the client whose generation the volume's devices currently accept.
     pub(super) fn detach(&mut self, by: Option<&Caller>, id: VolumeId, replicas_equal: bool) -> Result<(), Refusal> {
         let (volume, replicas) = self.devices(id);
         let detach = Detach {
@@ -280,8 +282,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns whether the devices of each member know it as part of a received point that has exactly the present
-    /// members. The points may differ.
+    /// Returns whether a recovery of the metadata can find a received point on the devices. That is so if, for each
+    /// volume of the mirror, both meta and the devices record a received point with as many volumes as the mirror has
+    /// now. The volumes need not record the same point.
     pub(super) fn has_delivered_points(&self) -> bool {
         let members = self.members();
         let follows = |volume: &Volume| {
@@ -296,7 +299,8 @@ impl Cluster {
         !members.is_empty() && members.iter().all(|id| follows(self.volume(*id)) && is_delivered(id))
     }
 
-    /// Loses the metadata and the guests, and runs production's recovery from the backup and the devices.
+    /// Simulates the loss of the metadata, which also ends the guests' attachments, and runs production's recovery from
+    /// the backup and the devices.
     pub(super) fn recover(&mut self) -> Result<(), Refusal> {
         let volumes = Vec::from_iter(self.state.volumes().keys().filter_map(|id| self.report(*id)));
         let devices = Vec::from_iter(self.state.devices().keys().copied());

@@ -24,7 +24,7 @@ impl Transcript {
     }
 }
 
-/// Runs a first round and a switchover.
+/// Runs a mirror's first round and then a switchover, with one message replaced as `input` specifies.
 fn exchange(input: &[u8]) -> World {
     let mut world = RefCell::new(World::new(1, Scenario::Hostile, Planted::Nothing));
     world.get_mut().transcript = Some(Transcript {
@@ -43,7 +43,7 @@ fn exchange(input: &[u8]) -> World {
     world.into_inner()
 }
 
-/// Returns one input for each message, which leaves it unchanged.
+/// Returns the seed corpus: for each message of the exchange, an input that replaces the message by itself.
 pub fn corpus() -> Vec<Vec<u8>> {
     let world = exchange(&[]);
     assert!(

@@ -20,7 +20,7 @@ use super::world::{Scenario, Side, World};
 use super::{Verdict, require};
 use crate::fuzz::mutate::mutated;
 
-/// The `--max-size` of both sides.
+/// The size limit (`--max-size`) that both clusters set for the mirror.
 pub(super) const SIZE_LIMIT_BYTES: u64 = 24 * BLOCK;
 /// The name of a mirror with a third cluster, and of its volume.
 const FOREIGN: &str = "foreign";
@@ -28,7 +28,8 @@ const FOREIGN: &str = "foreign";
 const UNMIRRORED: &str = "unmirrored";
 const EDGE_VALUES: [u64; 8] = [0, 1, 2, SECTOR, 5 * BLOCK, SIZE_LIMIT_BYTES, 1 << 47, u64::MAX];
 
-/// The records of one cluster that the peer must not reach.
+/// The volumes and the mirror of one cluster that have nothing to do with the hostile peer, and that it must not be
+/// able to change.
 pub(super) struct Bystanders {
     volumes: BTreeMap<VolumeId, Volume>,
     mirror: Mirror,

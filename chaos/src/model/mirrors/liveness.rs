@@ -58,7 +58,8 @@ pub(super) fn check(world: &RefCell<World>) -> Verdict {
         Some(_) => world.restore_one_primary(side),
         None => world.follow_again(side),
     })?;
-    // One round may only close a ticket, and one may only finish or abandon an interrupted point.
+    // Allow three rounds: one may do nothing but close a switchover ticket, and another may only finish or abandon an
+    // interrupted point.
     for _ in 0..3 {
         undisturbed_round(world, follower)?;
         if world.borrow().has_converged(follower) {
@@ -77,7 +78,8 @@ pub(super) fn check(world: &RefCell<World>) -> Verdict {
         world.borrow().primary() == Some(follower),
         "a switchover fails without a reason",
     )?;
-    // The checker notices if old data returns beyond the size of the point (MR4).
+    // Grow the new primary's volumes, so that the checker notices any old data that was left beyond the size of the
+    // point (MR4).
     command(world, follower, |world, side| {
         world.clusters[side]
             .members()
@@ -118,7 +120,7 @@ impl World {
         self.clusters.iter().position(|it| it.has_role(MirrorRole::Primary))
     }
 
-    /// Whatever a peer has sent, a side that has a point must be able to fail over to it.
+    /// Forces a promotion of `side` if it has a point. That must succeed, whatever a hostile peer has sent.
     fn promote_if_replicated(&mut self, side: Side) -> Result<(), Refusal> {
         match self.clusters[side].mirror().is_some_and(|it| !it.points.is_empty()) {
             true => self.promote(side, true),

@@ -68,8 +68,9 @@ fn require(holds: bool, violation: &'static str) -> Verdict {
     if holds { Ok(()) } else { Err(violation) }
 }
 
-/// Takes a random walk for each seed. Returns the first seed with a violation, and the violation followed by its trace.
-/// With a `bug`, a seed counts only if it passes without it.
+/// Takes a random walk for each seed. Returns the first seed with a violation, and a report with the violation and its
+/// trace. If a `bug` is planted, a seed counts only if it passes without that bug, so that the bug is known to be the
+/// cause.
 pub fn search(mut seeds: Range<u64>, bug: Option<Planted>) -> Option<(u64, String)> {
     seeds.find_map(|seed| {
         let report = walk::run(seed, bug.unwrap_or_default()).err()?;

@@ -22,14 +22,14 @@ use super::replicas::{BLOCK, SECTOR};
 use super::require;
 use super::world::{LateRequest, Side, World};
 
-/// One cluster, as one round or one connection uses it.
+/// One cluster, as seen by a single round of the mirror or by a single connection from the peer.
 struct ModelSite<'a> {
     world: &'a RefCell<World>,
     side: Side,
     /// The number that identifies the round's client.
     number: u64,
     attachment: Cell<Option<(VolumeId, Generation)>>,
-    /// The ticket that was open at the round's claim.
+    /// The switchover ticket that was open when this round claimed the mirror.
     ticket: Cell<Option<u64>>,
     seconds: Cell<u64>,
 }
@@ -112,7 +112,7 @@ impl<'a> ModelSite<'a> {
         paused.await;
     }
 
-    /// Carries a message, or loses it.
+    /// Simulates the delay of one message. Returns an error if the message is lost.
     async fn transmit(&self) -> Result<()> {
         self.pause().await;
         match self.world.borrow_mut().has_fault() {
@@ -121,7 +121,8 @@ impl<'a> ModelSite<'a> {
         }
     }
 
-    /// Carries a request to this site. Whether or not it arrives now, it may arrive again later.
+    /// Simulates sending a request to this site, and returns an error if it is lost. Either way, a copy of the request
+    /// may be queued to arrive late.
     async fn receive(&self, request: impl FnOnce() -> LateRequest) -> Result<()> {
         let result = self.transmit().await;
         let mut world = self.world.borrow_mut();
@@ -152,7 +153,7 @@ impl<'a> ModelSite<'a> {
         result
     }
 
-    /// Handles a step as the leader does.
+    /// Executes a `StepMirror` request as the metadata leader would.
     async fn execute(&self, request: &StepMirrorRequest) -> Result<StepMirrorResponse, Refusal> {
         match self.commit(request) {
             Err(refusal) if refusal.code == Code::Busy => {
@@ -192,7 +193,7 @@ impl<'a> ModelSite<'a> {
             .take()
             .filter(|(id, generation)| cluster.accepts(*id, *generation))
         {
-            // A fenced round may have lost its access to the volume.
+            // Ignore a refusal, because a round that was fenced may have lost its access to the volume.
             let _ = cluster.detach(Some(&world.mover), id, world.rng.chance(9, 10));
         }
     }

@@ -1,4 +1,4 @@
-//! The commands of operators, and the duties of the leader, for the whole mirror.
+//! The operators' commands and the leader's background tasks that act on a mirror as a whole.
 
 use cairn_meta::limits::MIRROR_TICKET_MS;
 use cairn_meta::state::Refusal;
@@ -64,13 +64,15 @@ impl World {
         if let Ok(mirror) = self.clusters[side].state.mirror_ref(MIRROR) {
             self.clusters[side].apply_at_rest(DeleteMirror { mirror })?;
         }
-        // The released volumes must be checked before they are deleted. The world keeps a violation.
+        // Check the volumes that have left the mirror before they are deleted. The result can be ignored here, because
+        // the world stores a violation for the next check.
         let _ = self.check();
         self.delete_unmirrored(side)?;
         self.follow(side)
     }
 
-    /// Deletes the clones of drills, and the former members, whose names a round may need.
+    /// Deletes the volumes on `side` that are in no mirror: the clones made by failover drills, and former members. A
+    /// round may need their names for new volumes.
     pub(super) fn delete_unmirrored(&mut self, side: Side) -> Result<(), Refusal> {
         let unmirrored = self.clusters[side]
             .state
@@ -83,7 +85,8 @@ impl World {
             .try_for_each(|id| self.delete_volume(side, id))
     }
 
-    /// Without `force`, opens a ticket or withdraws an offer.
+    /// Promotes `side` to primary. Without `force`, a follower only requests a switchover (opens a ticket), and a side
+    /// that has offered to hand over withdraws its offer.
     pub(super) fn promote(&mut self, side: Side, force: bool) -> Result<(), Refusal> {
         let request = self.request_id();
         let mirror = self.clusters[side].state.mirror(MIRROR)?;
@@ -160,7 +163,8 @@ impl World {
         if self.clusters[side].state.volumes().len() >= VOLUMES_MAX {
             return Ok(());
         }
-        // The peer may still have another member with this name (MR16).
+        // Reuse the name "log" if it is free here. The peer may still have a former member with that name, which tests
+        // rule MR16.
         let name = match self.clusters[side].state.names().contains_key("log") {
             true => format!("disk-{}", self.next_number()),
             false => "log".to_string(),

@@ -22,7 +22,7 @@ pub(super) struct Replicas {
     /// The only generation whose writes the devices accept.
     pub(super) sealed: Generation,
     last_seq: u64,
-    /// The record whose descriptor and table a holder has last delivered.
+    /// The volume's metadata record at the time when a holder last sent its descriptor and view table to the devices.
     pub(super) delivered: Option<Volume>,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct DiskView<'a> {
     pub(super) layer: Layer,
 }
 
-/// The base of a list of changes, like the client's `ChangeBase`.
+/// The earlier state against which changed blocks are listed. It corresponds to the client's `ChangeBase`.
 pub(super) struct ChangeBase<'a> {
     above: Version,
     other_branch: Option<DiskView<'a>>,

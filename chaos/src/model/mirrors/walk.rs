@@ -1,4 +1,5 @@
-//! One random walk: interleaves movers, late requests and the actions of people.
+//! One random walk of the mirror model. It interleaves replication rounds, delayed requests, and the actions of users
+//! and operators.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -62,7 +63,8 @@ struct Walk<'a> {
     rng: Rng,
     /// The weight of each action. Each walk omits some and favours others, so that rare combinations occur.
     weights: Vec<u32>,
-    /// The rounds and late requests in progress. The last one runs, and the others sleep.
+    /// The rounds and late requests in progress. Only the last task in the list is polled, and the others are
+    /// suspended.
     tasks: Vec<Pin<Box<dyn Future<Output = ()> + 'a>>>,
 }
 
@@ -74,7 +76,7 @@ pub(super) fn run(seed: u64, planted: Planted) -> Result<(), String> {
         weight * rng.pick(&[0, 1, 1, 3]) * u32::from(scenarios.contains(&scenario))
     };
     let mut weights = Vec::from_iter(ACTIONS.iter().map(weight));
-    // No walk is without writes.
+    // Keep the weight of `write`, the first action, above zero, so that every walk can write.
     weights[0] += 4;
     let world = RefCell::new(World::new(seed, scenario, planted));
     let mut walk = Walk {
@@ -170,7 +172,8 @@ impl Walk<'_> {
             .map(|it| it.mirror().map(|it| (it.offer, it.points.last().map(|point| point.id))))
     }
 
-    /// Lets the last task make a few requests. People often act right after a milestone, where races are decided.
+    /// Lets the running task make a few requests. Right after a new point or a step of a switchover, a user or operator
+    /// often acts, because races are most likely there.
     fn advance(&mut self) -> Verdict {
         let mut task = self.tasks.pop().expect("a task runs");
         for _ in 0..self.rng.within(1, 40) {

@@ -18,7 +18,7 @@ use super::checker::Checker;
 use super::cluster::{Cluster, MIRROR, PEER};
 use super::fuzz::Transcript;
 
-/// The member that is never removed, so that all points have one in common.
+/// The name of the volume that is never removed from the mirror, so that all points have at least one volume in common.
 pub(super) const PERMANENT_MEMBER: &str = "db";
 
 /// The index of a cluster: 0 or 1.
@@ -69,7 +69,8 @@ impl World {
     /// Creates a primary with two volumes on side 0, and a follower that has had no round.
     pub(super) fn new(seed: u64, scenario: Scenario, planted: Planted) -> World {
         let mut rng = Rng::stream(seed, "mirrors");
-        // The role `operator` may attach any volume, which leaves the fencing to the mirror.
+        // Some walks give the mover the role `operator` too. That role may attach any volume, so only the mirror's own
+        // fencing can stop an outdated round.
         let roles = Roles::of(&[Role::Mover, *rng.pick(&[Role::Mover, Role::Operator])]);
         let mut world = World {
             scenario,

@@ -6,7 +6,7 @@ use super::step::Verb;
 use super::world::{Config, Descriptor, Devices, Held, Incarnation, Memory, VolumeId, World};
 
 impl World {
-    /// The highest incarnation that a running node has heard of.
+    /// Returns the highest cluster incarnation that the node of `device` knows, on disk or only in memory.
     pub(super) fn incarnation_of(&self, device: usize) -> Incarnation {
         let device = &self.devices[device];
         device.incarnation.max(device.memory.incarnation)
@@ -25,7 +25,8 @@ impl World {
         }
     }
 
-    /// The message `Describe`. Returns `None` if the device refuses it.
+    /// Handles a `Describe` request: the device stores `descriptor` if it is newer than its own. Returns `None` if the
+    /// device refuses the request.
     pub(super) fn keep_descriptor(&mut self, device: usize, id: VolumeId, descriptor: Descriptor) -> Option<()> {
         let known = self.held(device, id).descriptor;
         if self.is_newer_descriptor(&descriptor, known) {
@@ -37,7 +38,8 @@ impl World {
         Some(())
     }
 
-    /// The message `Join`. Returns `None` if the device refuses it.
+    /// Handles a `Join` request: the device stores `config` if it is newer than its own. Returns `None` if the device
+    /// refuses the request.
     pub(super) fn keep_config(&mut self, device: usize, id: VolumeId, group: usize, config: Config) -> Option<()> {
         let known = self.held(device, id).copies.get(&group).copied().unwrap_or_default();
         if self.is_newer_config(&config, &known.config) {

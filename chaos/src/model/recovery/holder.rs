@@ -72,8 +72,8 @@ impl Holder<'_> {
         (to & self.group().config.members()).filter(|device| request(self, device).is_some())
     }
 
-    /// Does the first part of every request: both sides learn the higher incarnation, and the device checks the
-    /// generation.
+    /// Seals `device`, which is the first part of every request: the holder and the device both learn the higher of
+    /// their incarnations, and the device checks and adopts the generation.
     fn seal(&mut self, device: usize) -> Option<()> {
         let world = &mut *self.world;
         let attachment = &self.attachment;
@@ -139,7 +139,8 @@ impl Holder<'_> {
         Some(())
     }
 
-    /// Makes sure that the next answer of a member counts.
+    /// Sends `device` the descriptor and the configuration, without which its next response would not count towards a
+    /// quorum.
     fn prepare(&mut self, device: usize) -> Option<()> {
         match self.world.obeys(Rule::AnswerKnows) || !self.group().joined.has(device) {
             true => self.join(device),
@@ -172,7 +173,8 @@ impl Holder<'_> {
         self.store(device)
     }
 
-    /// Whether the answers of these members are enough, whatever becomes of the proposed change.
+    /// Whether the members `answered` are a quorum, both of the current configuration and of a proposed one whose
+    /// outcome is unknown.
     fn is_quorum(&mut self, answered: Devices) -> bool {
         let group = *self.group();
         let counted = if self.world.obeys(Rule::AnswerKnows) {
@@ -287,7 +289,8 @@ impl Holder<'_> {
             rescue,
             ..config
         };
-        // Rules 7, 19, 22 and 32.
+        // Propose the change only if it is safe: the attachment is complete (rule 7), a quorum of the new members has
+        // the newest block (rule 19), and so does each admitted member (rule 22). See also rule 32.
         let request = if self.world.obeys(Rule::ChangeKnows) {
             Self::prepare
         } else {

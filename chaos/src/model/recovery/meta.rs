@@ -24,7 +24,7 @@ impl State {
         served.filter_map(|volume| Some(volume.descriptor?.name)).collect()
     }
 
-    /// The volume that the operator means, if it is served.
+    /// Returns the served volume whose [`Descriptor::volume`] is `number`, which is how scenarios refer to volumes.
     pub(super) fn find(&mut self, number: usize) -> Option<(VolumeId, &mut Volume)> {
         let mut volumes = self.volumes.iter_mut().map(|(id, volume)| (*id, volume));
         volumes.find(|(_, volume)| volume.is_served && volume.descriptor.is_some_and(|it| it.volume == number))
@@ -32,8 +32,9 @@ impl State {
 }
 
 impl World {
-    /// Calls a cluster on behalf of a process that knows the incarnation `shown`. A cluster that hears of a higher one
-    /// stops.
+    /// Calls the metadata cluster `cluster` on behalf of a process that knows the incarnation `shown`. Returns the
+    /// cluster's state, or `None` if it does not respond. A cluster stops for good when it learns of a higher
+    /// incarnation than its own.
     pub(super) fn call(&mut self, cluster: usize, shown: Incarnation) -> Option<&mut State> {
         let stops = self.obeys(Rule::Incarnation);
         let cluster = Some(&mut self.clusters[cluster]).filter(|cluster| !cluster.is_off)?;
@@ -140,7 +141,8 @@ impl World {
         Some(())
     }
 
-    /// The volume of an attachment, if meta answers its holder.
+    /// Returns the record of the volume of `attachment`, if `cluster` responds and accepts that attachment as the
+    /// volume's holder.
     pub(super) fn volume_held(&mut self, cluster: usize, attachment: &Attachment) -> Option<&mut Volume> {
         let is_still = self.obeys(Rule::Still);
         let volume = self.call(cluster, 0)?.volumes.get_mut(&attachment.id)?;
@@ -170,7 +172,8 @@ impl World {
         Some(())
     }
 
-    /// Whether a device may drop a copy that has the configuration `last`.
+    /// Whether meta allows `device` to drop its replica of a group. `last` is the configuration that is stored with
+    /// that replica.
     pub(super) fn is_unneeded(
         &self,
         cluster: usize,

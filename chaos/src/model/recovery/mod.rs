@@ -24,7 +24,8 @@ use rules::Rule;
 use step::Step;
 use world::World;
 
-/// Plays a story with all rules, or without one. Then everything heals, and each volume must be served.
+/// Runs the scenario `story` with all rules, or with the rule `without` disabled. Afterwards all faults end, and each
+/// volume must be served.
 ///
 /// # Errors
 /// The first promise that is broken, in words.

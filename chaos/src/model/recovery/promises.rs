@@ -17,9 +17,11 @@ use super::world::{CLIENTS, Config, Descriptor, Devices, Group, Incarnation, Vol
 struct Promised {
     /// The newest write that was acknowledged or read.
     write: usize,
-    /// The operator has given up what older incarnations serve.
+    /// The incarnation whose recovery has last excused a loss. Reads and writes under older incarnations are no longer
+    /// checked.
     since: Incarnation,
-    /// The write that was given up.
+    /// The acknowledged write that this recovery did not find. If a device with the write returns, its last copy must
+    /// not be dropped.
     given_up: Option<usize>,
 }
 
@@ -84,10 +86,13 @@ impl Onlooker {
 }
 
 impl World {
-    /// A recovery serves a group from what it has `found`. Three things excuse a loss:
-    /// - The operator has accepted it.
-    /// - The operator has given up devices, and devices that were not heard can serve a newer configuration alone.
-    /// - Such devices have come back, and a later recovery hears only them. Nothing that they hold can tell.
+    /// Called when a recovery starts to serve a group from the state that it has `found`. Resets the group's durability
+    /// guarantee if a loss is excused, which it is in three cases:
+    /// - The operator has accepted the loss of data.
+    /// - The operator has declared devices lost, and the devices that have not reported can serve a newer configuration
+    ///   on their own.
+    /// - Devices that were declared lost have returned, and a later recovery hears only from them. Nothing that they
+    ///   store shows that they are outdated.
     pub(super) fn excuse(
         &mut self,
         cluster: usize,
@@ -126,7 +131,9 @@ impl World {
         self.onlooker.broken.take().map_or(Ok(()), Err)
     }
 
-    /// A device has dropped a copy with this write. A lost write that was not given up shows at the next read.
+    /// Checks that `device` was allowed to drop a replica that contained `write`: the recovery must not rely on that
+    /// replica, and it must not be the last copy of a write that was declared lost. The loss of any other write is
+    /// detected by the next read.
     pub(super) fn check_dropped(&mut self, device: usize, (id, index): (VolumeId, usize), write: usize) {
         let volume = self.clusters[self.clusters.len() - 1].state.volumes.get(&id);
         let group = volume.and_then(|volume| volume.groups.get(&index));
@@ -187,7 +194,8 @@ impl World {
         (0..CLIENTS).for_each(|client| self.check_holder_goes_on(client));
         let has_data = |truth: &Truth| !truth.is_deleted && truth.groups.iter().any(|group| group.write > 0);
         let wanted: Vec<bool> = self.onlooker.volumes.iter().map(has_data).collect();
-        // A holder that died in its first attachment leaves groups without enough copies. No write is lost there.
+        // Accept losses, because a holder that died during its first attachment leaves groups with too few replicas.
+        // That loses no write, so save the guarantees here and restore them afterwards.
         let promised: Vec<_> = self.onlooker.volumes.iter().map(|truth| truth.groups).collect();
         self.take(Step::new(Verb::AcceptLoss));
         for (volume, groups) in promised.into_iter().enumerate() {

@@ -9,14 +9,15 @@ use super::world::{
 
 /// The amount by which a recovery raises ids, generations, epochs and revisions.
 const LEAP: u64 = 1000;
-/// The number that each incarnation draws for its generations. A later one may draw less.
+/// For each incarnation, a fixed stand-in for the random amount by which its recovery raises generations. A later
+/// incarnation may have a smaller amount than an earlier one.
 const DRAWN: [u64; CLUSTERS_MAX + 1] = [0, 0, 700, 300, 500];
 
 /// The metadata from which a recovery starts.
 pub(super) enum Source {
     Nothing,
     Backup,
-    /// A server of this cluster.
+    /// The state of a surviving metadata server of the cluster with this index.
     Survivor(usize),
 }
 
@@ -25,7 +26,7 @@ pub(super) enum Source {
 pub(super) enum Consent {
     Nothing,
     LostDevices,
-    /// Devices, and data too.
+    /// The operator accepts the loss of data as well as of devices.
     LostData,
 }
 
@@ -44,7 +45,8 @@ impl Group {
             .for_each(|device| self.ages[device] = (config.incarnation, config.epoch));
     }
 
-    /// Lists those of the devices whose copies have missed a recovery, and may be newer than what it found.
+    /// Adds to `newer` those of `devices` whose replicas have missed a recovery and may be newer than the state that it
+    /// found. Such replicas must not be dropped.
     fn keep_newer(&mut self, devices: Devices) {
         let Config {
             incarnation,
@@ -109,7 +111,8 @@ impl World {
         Some(())
     }
 
-    /// The first generation that a cluster grants after it has found this one.
+    /// Returns the first generation that `cluster` grants for a volume, if the highest generation reported to it is
+    /// `found`.
     fn generation_after(&self, cluster: usize, found: Generation) -> Generation {
         match (self.obeys(Rule::Generations), self.obeys(Rule::GenerationsDiffer)) {
             (true, true) => found + LEAP + DRAWN[self.clusters[cluster].incarnation as usize],
@@ -171,7 +174,8 @@ impl World {
         }
     }
 
-    /// A holder calls, and reports its volume if meta has forgotten it. Returns false if its attachment is over.
+    /// Handles a call from a holder. If meta has lost its record of the attachment, the holder's state counts as a
+    /// report of the volume. Returns false if the attachment has been superseded.
     pub(super) fn note_holding(&mut self, cluster: usize, attachment: &Attachment) -> bool {
         let known = self.clusters[cluster].state.volumes.get(&attachment.id);
         if let Some(volume) = known.filter(|volume| {
@@ -206,7 +210,8 @@ impl World {
         true
     }
 
-    /// Ends the recovery. After its end: adopts each volume that can be served.
+    /// Finishes the recovery (`cairn meta recover finish`). If it has already finished, adopts each volume that was
+    /// found later and can be served (`cairn volume adopt`).
     pub(super) fn finish(&mut self, cluster: usize, consent: Consent) -> Option<()> {
         let mut state = self.call(cluster, 0)?.clone();
         if state.is_recovering {
@@ -218,7 +223,8 @@ impl World {
             if self.obeys(Rule::FinishWaits) {
                 self.give_up(cluster, named - state.heard, consent)?;
             }
-            // `recover status` names the keys that were listed again, and the operator revokes this one.
+            // `recover status` names the keys that were accepted during the recovery, so the operator revokes the
+            // intruder's key again.
             state.lists_thief &= !self.obeys(Rule::CredentialsNamed);
         }
         for (id, volume) in state
@@ -240,7 +246,7 @@ impl World {
         Some(())
     }
 
-    /// Returns `None` if the operator does not give up all missing devices.
+    /// Declares the `missing` devices lost. Returns `None` unless the operator consents and all of them are off.
     fn give_up(&mut self, cluster: usize, missing: Devices, consent: Consent) -> Option<()> {
         let may = |device: usize| {
             consent != Consent::Nothing && (self.devices[device].is_off || !self.obeys(Rule::LostIsOff))
@@ -253,7 +259,7 @@ impl World {
         Some(())
     }
 
-    /// Whether enough members of a group have shown a copy.
+    /// Whether enough members of `group` have reported a replica for the recovery to serve the group without a loss.
     fn is_whole(&self, volume: &Volume, group: &Group, heard: Devices) -> bool {
         let shown = if volume.generation > 0 && self.obeys(Rule::CopiesCount) {
             group.shown & heard

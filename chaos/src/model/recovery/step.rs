@@ -25,31 +25,33 @@ verbs! {
     CreateSingle = "create-single",
     Grow = "grow",
     Delete = "delete",
-    /// Reads a settled volume from any of these devices.
+    /// Reads a volume from these devices without a holder, as a snapshot would. The volume must be settled: released,
+    /// with equal replicas.
     Snapshot = "snapshot",
     /// From now on the client reaches only these devices.
     Reach = "reach",
     Grant = "grant",
-    /// Sends only the seal.
+    /// The holder seals these members, without sending them a descriptor or a configuration.
     Seal = "seal",
-    /// Has the members of one group join.
+    /// The holder sends the descriptor and the group's configuration to these members (a `Join` request).
     Join = "join",
     /// Compares the members of each group, and ejects those that the client does not reach.
     Serve = "serve",
     /// `grant`, then `serve`.
     Open = "open",
-    /// Sends a write to these devices. The first write draws the volume's key.
+    /// Sends a write to these devices. The first write to a volume also generates its encryption key.
     Write = "write",
     Read = "read",
     /// Brings these members up to date.
     Copy = "copy",
     /// Makes a device a joining member, and fills it.
     Fill = "fill",
-    /// Asks meta to eject the first devices and to admit the second ones.
+    /// Asks meta to eject the first set of devices, and to admit the second set.
     Propose = "propose",
     /// Meta decides on the proposal. The holder is not told.
     Commit = "commit",
-    /// The holder asks meta for its volume, and reports it if meta wants that.
+    /// The holder fetches its volume's record from meta. If meta has lost the attachment, the holder reports the
+    /// volume.
     Refresh = "refresh",
     /// `propose`, `commit` and `refresh`.
     Eject = "eject",
@@ -60,28 +62,29 @@ verbs! {
     Exit = "exit",
     Off = "off",
     On = "on",
-    /// Nodes send a heartbeat, and list their devices if meta wants that.
+    /// Nodes send a heartbeat. If a recovery still needs their report, they prepare a listing of their volumes.
     List = "list",
     /// Nodes send one page of their listings.
     Page = "page",
     /// `list`, then all pages.
     Report = "report",
-    /// Nodes ask which copies are unneeded.
+    /// Nodes ask meta which of their replicas are no longer needed.
     Ask = "ask",
-    /// The answers to `ask` arrive.
+    /// Nodes receive the responses to `ask`, and drop the unneeded replicas.
     Drop = "drop",
     Backup = "backup",
     /// One metadata server is cut off. It appends the deletion of a volume, which is never committed.
     Lag = "lag",
-    /// All metadata servers stop, and new ones begin with nothing.
+    /// All metadata servers stop, and new ones start a recovery with empty metadata.
     Recover = "recover",
     RecoverBackup = "recover-backup",
     RecoverSurvivor = "recover-survivor",
     /// The servers of an old cluster run again.
     Revive = "revive",
-    /// The leader of an old cluster sends its state to the newest server, which has the address of an old one.
+    /// The leader of an old cluster sends its state through Raft to a server of the newest cluster, which reuses the
+    /// address of an old server.
     Raft = "raft",
-    /// `cairn meta recover finish`; after the recovery `cairn volume adopt`.
+    /// The operator runs `cairn meta recover finish` or, if the recovery has already finished, `cairn volume adopt`.
     Finish = "finish",
     /// Like `finish`, with `--lost` for all missing devices.
     GiveUp = "give-up",

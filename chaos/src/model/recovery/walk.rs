@@ -13,7 +13,8 @@ use super::world::{CLIENTS, CLUSTERS_MAX, DEVICES, Devices, VOLUMES_MAX};
 /// Maximum number of random changes to the story of one walk.
 const CHANGES_MAX: u64 = 24;
 
-/// Takes one walk for each seed. Returns the first seed that breaks a promise, with its story made short.
+/// Takes one random walk for each seed. Returns the first seed that violates an invariant, with its scenario reduced to
+/// the necessary steps.
 pub fn search(seeds: Range<u64>, without: Option<Rule>) -> Option<(u64, Vec<Step>)> {
     let stories: Vec<Vec<Step>> = Rule::ALL.iter().map(|rule| rule.story()).collect();
     let mut walks = seeds.map(|seed| (seed, draw(&mut Rng::stream(seed, "recovery"), &stories)));
@@ -46,7 +47,7 @@ fn draw(rng: &mut Rng, stories: &[Vec<Step>]) -> Vec<Step> {
     story
 }
 
-/// Changes one argument.
+/// Returns `step` with one of its arguments changed at random.
 fn vary(rng: &mut Rng, mut step: Step) -> Step {
     match rng.below(7) {
         0 => step.client = rng.index(CLIENTS),

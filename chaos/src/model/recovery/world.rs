@@ -95,7 +95,7 @@ pub(super) struct Config {
     pub(super) in_sync: Devices,
     pub(super) joining: Devices,
     pub(super) rescue: Devices,
-    /// The epoch that the first recovery found.
+    /// The epoch that the group had when it was first recovered, before the recovery raised it.
     pub(super) found: Option<u64>,
     pub(super) loss_accepted: bool,
 }
@@ -109,12 +109,12 @@ impl Config {
         self.members() | self.rescue
     }
 
-    /// Whether `S(I)` in-sync members are among these devices.
+    /// Whether `devices` include enough in-sync members to complete an attachment (`S(I)`).
     pub(super) fn is_sealed_by(&self, devices: Devices) -> bool {
         (self.in_sync - devices).len() < WRITE_QUORUM.min(self.in_sync.len())
     }
 
-    /// Whether `C(I)` in-sync members are among these devices.
+    /// Whether `devices` include enough in-sync members to acknowledge a write or confirm a read (`C(I)`).
     pub(super) fn has_quorum(&self, devices: Devices) -> bool {
         (self.in_sync & devices).len() >= WRITE_QUORUM.min(self.in_sync.len())
     }
@@ -131,11 +131,12 @@ impl fmt::Display for Config {
 pub(super) struct Descriptor {
     pub(super) incarnation: Incarnation,
     pub(super) revision: u64,
-    /// The volume that the operator means. Unlike ids and names, the onlooker never gives this number out twice.
+    /// The volume's true identity, by which scenarios and the observer refer to it. Unlike ids and names, this number
+    /// is never reused.
     pub(super) volume: usize,
     pub(super) name: u64,
     pub(super) size: u64,
-    /// The volume's encryption key, which its first holder draws.
+    /// The volume's encryption key, which the first holder that writes generates.
     pub(super) key: Option<usize>,
     pub(super) groups: usize,
     pub(super) copies: usize,
@@ -172,7 +173,7 @@ pub(super) struct Device {
     pub(super) incarnation: Incarnation,
     pub(super) volumes: BTreeMap<VolumeId, Held>,
     pub(super) memory: Memory,
-    /// The incarnation that has given this device up.
+    /// The highest cluster incarnation whose operator has declared this device lost.
     pub(super) given_up_by: Incarnation,
 }
 
@@ -183,7 +184,8 @@ pub(super) struct Memory {
     pub(super) node_id: Option<u64>,
     /// The cluster that has asked for a listing, and the pages that are not sent yet.
     pub(super) listing: Option<(usize, BTreeMap<VolumeId, Held>)>,
-    /// Copies that meta calls unneeded, as they were when the node asked; and the incarnation that says so.
+    /// The replicas that meta has declared unneeded: for each the volume, the group, its configuration when the node
+    /// asked, and the incarnation of the cluster that responded.
     pub(super) unneeded: Vec<(VolumeId, usize, Config, Incarnation)>,
 }
 
@@ -209,10 +211,10 @@ pub(super) struct Coordinated {
 #[derive(Clone)]
 pub(super) struct Attachment {
     pub(super) id: VolumeId,
-    /// Tells this attachment from all others, as a client's id does.
+    /// A unique number of this attachment. It stands in for the client's id.
     pub(super) number: usize,
     pub(super) generation: Generation,
-    /// The incarnation in its capability.
+    /// The cluster incarnation that has issued the holder's capability, which the holder shows to devices.
     pub(super) incarnation: Incarnation,
     pub(super) descriptor: Descriptor,
     /// Devices that have `descriptor`.
@@ -233,9 +235,9 @@ pub(super) struct Client {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Group {
     pub(super) config: Config,
-    /// Devices that have shown a copy since the last recovery began.
+    /// The devices that have reported a replica of the group since the last recovery began.
     pub(super) shown: Devices,
-    /// The incarnation and the epoch of each of these copies.
+    /// For each device in `shown`, the incarnation and the epoch of the replica that it has reported.
     pub(super) ages: [(Incarnation, u64); DEVICES],
     /// Devices with a copy that may be newer than the recovered one.
     pub(super) newer: Devices,
@@ -248,14 +250,15 @@ pub(super) struct Volume {
     pub(super) groups: BTreeMap<usize, Group>,
     pub(super) generation: Generation,
     pub(super) next_generation: Generation,
-    /// Devices that have listed the volume, with or without copies.
+    /// The devices that have reported the volume to the recovery, whether or not they have a replica of it.
     pub(super) sealed_on: Devices,
     /// The number of the attachment that has `generation`.
     pub(super) holder: Option<usize>,
     /// Whether this incarnation has granted the volume.
     pub(super) is_granted: bool,
     pub(super) is_settled: bool,
-    /// False from the start of a recovery until `finish` or `adopt`.
+    /// Whether clients may attach the volume. False from the start of a recovery until the operator finishes it, or
+    /// adopts the volume.
     pub(super) is_served: bool,
 }
 
@@ -264,18 +267,19 @@ pub(super) struct Volume {
 pub(super) struct State {
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
     pub(super) last_volume: VolumeId,
-    /// Ids that lost metadata may have given out.
+    /// The ranges of volume ids that the lost metadata may have assigned. A volume with such an id does not count as
+    /// deleted merely because it has no record.
     pub(super) unknown: Vec<std::ops::RangeInclusive<VolumeId>>,
     pub(super) deleted: BTreeSet<VolumeId>,
     /// The device of each node id.
     pub(super) nodes: BTreeMap<u64, usize>,
     pub(super) last_node: u64,
-    /// The nodes whose keys are listed.
+    /// The nodes whose keys meta accepts.
     pub(super) principals: Devices,
-    /// Whether a key is listed that the lost metadata had revoked.
+    /// Whether meta accepts the intruder's key, which the lost metadata had revoked.
     pub(super) lists_thief: bool,
     pub(super) is_recovering: bool,
-    /// Devices whose whole listing has come.
+    /// The devices whose complete listing the recovery has received.
     pub(super) heard: Devices,
 }
 
@@ -284,9 +288,10 @@ pub(super) struct State {
 pub(super) struct Cluster {
     pub(super) incarnation: Incarnation,
     pub(super) state: State,
-    /// What a server that was cut off from the others knows to be committed.
+    /// The committed state as known to a server that was cut off from the others. A recovery may start from it.
     pub(super) survivor: Option<State>,
-    /// A deletion that only the log of that server has. The others have committed other entries in its place.
+    /// A volume whose deletion is only in the log of the cut-off server (`survivor`). The other servers have committed
+    /// different entries in its place.
     pub(super) uncommitted: Option<VolumeId>,
     pub(super) is_off: bool,
     pub(super) is_superseded: bool,
@@ -322,7 +327,8 @@ impl World {
         self.without != Some(rule)
     }
 
-    /// Orders configurations by their epoch, and descriptors by their revision. The higher rank is newer.
+    /// Returns the sort key of a configuration, whose `number` is its epoch, or of a descriptor, whose `number` is its
+    /// revision. A higher key is newer, and the incarnation is compared first.
     pub(super) fn rank(&self, incarnation: Incarnation, number: u64) -> (u64, u64) {
         match self.obeys(Rule::IncarnationFirst) {
             true => (incarnation, number),

@@ -14,11 +14,11 @@ pub const RINGS: usize = 2;
 pub const RING_SIZE: u16 = 8;
 /// Size in bytes of the in-flight marks of all rings.
 pub const MARKS_BYTES: usize = 64 + RINGS * 192;
-/// The feature that asks for notifications by index.
+/// The virtio feature bit with which each side names the ring index at which it wants its next notification.
 pub const EVENT_IDX: u64 = 1 << 29;
 /// The feature that switches the dirty log on.
 pub const LOG_ALL: u64 = 1 << 26;
-/// `VERSION_1` and `PROTOCOL_FEATURES`.
+/// The feature bits that are always negotiated: `VERSION_1` and `PROTOCOL_FEATURES`.
 pub const PLAIN_FEATURES: u64 = 1 << 32 | 1 << 30;
 /// Where the guest's memory is in the hypervisor's process.
 const HOST_ADDRESS: u64 = 0x7f00_0000_0000;
@@ -107,7 +107,8 @@ pub fn features(features: u64) -> Vec<u8> {
     frame(2, &[features])
 }
 
-/// The messages that share the memory, the marks and the dirty log, and start the rings at these indices.
+/// Returns the messages that start a disk: they share the in-flight marks, the guest's memory and the dirty log, and
+/// start each ring at its index in `bases`.
 pub fn start(memory_bytes: usize, feature_bits: u64, bases: [u16; RINGS]) -> Vec<Vec<u8>> {
     let mut messages = vec![
         frame(32, &[MARKS_BYTES as u64, 0, u64::from(RING_SIZE) << 16 | RINGS as u64]),
@@ -130,7 +131,8 @@ pub fn start(memory_bytes: usize, feature_bits: u64, bases: [u16; RINGS]) -> Vec
     messages
 }
 
-/// Gives the device the first message of these bytes, with one file if it takes any. Returns the bytes behind it.
+/// Passes the first message in `bytes` to `device`, with one file descriptor if the message takes any. Returns the
+/// remaining bytes.
 ///
 /// # Errors
 /// The message is not whole, or is refused.

@@ -15,7 +15,8 @@ pub(super) const MEMORY_BYTES: usize = PAGE_BYTES * (1 + RINGS * SLOTS);
 const SECTOR_BYTES: u64 = 512;
 const HEADER_BYTES: u64 = 16;
 
-/// Returns the content of `sector`. Each request has a sector of its own, and the odd ones are written.
+/// Returns the expected content of `sector`. Each request uses a sector of its own: requests for odd sectors are
+/// writes, and the others are reads.
 pub(super) fn content(sector: u64) -> Vec<u8> {
     sector.to_le_bytes().repeat(SECTOR_BYTES as usize / 8)
 }
@@ -162,7 +163,8 @@ impl Guest {
         }
     }
 
-    /// Copies the last pages. Returns whether the target has all of the memory.
+    /// Ends a migration by copying the remaining dirty pages. Returns whether the target's memory now equals the
+    /// source's.
     pub(super) fn end_copying(&mut self) -> bool {
         (0..MEMORY_BYTES / PAGE_BYTES).for_each(|page| self.copy_page(page));
         self.target

@@ -23,17 +23,19 @@ use self::world::World;
 /// A rule of virtqueue handling that the model can disable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
-    /// Requests are marked.
+    /// The export marks each request in flight in shared memory, so that the next export can repeat it after a crash.
     Marks,
-    /// The marks name the request that is answered next.
+    /// The in-flight marks also record which request is being completed, so that a crash at that moment does not cause
+    /// a second response.
     Last,
-    /// A ring that starts gets an interrupt.
+    /// The export raises an interrupt when a ring starts, in case its predecessor crashed before it could signal a
+    /// completion.
     Interrupt,
-    /// The export asks for kicks before it sleeps.
+    /// Before the export sleeps, it asks the guest to notify it of new requests (*kicks*).
     Kicks,
-    /// Writes are noted in the dirty log.
+    /// The export records its writes to guest memory in the dirty log, so that a migration copies those pages.
     Log,
-    /// Writes that wait for free space go back into the available ring when it stops.
+    /// When a ring stops, the writes that still wait for free space are put back into its available ring.
     PutBack,
 }
 
@@ -55,7 +57,8 @@ pub const RULES: &[(Rule, &str, &str)] = &[
     ),
 ];
 
-/// Takes a random walk for each seed. Returns the first seed that does harm, and the harm.
+/// Takes a random walk for each seed. Returns the first seed that violates an invariant, with a description of the
+/// violation.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<(u64, String)> {
     seeds
         .into_iter()

@@ -18,8 +18,8 @@ const STEPS: usize = 400;
 /// Maximum number of turns in which an export must become idle.
 const TURNS_MAX: usize = 200;
 
-/// State that is involved in every shared memory access of the export: the concurrently running guest, and the
-/// countdown to a crash.
+/// The state that each of the export's accesses to shared memory advances: the guest, which runs concurrently, and the
+/// countdown to the export's crash.
 struct Machine {
     guest: RefCell<Guest>,
     rng: RefCell<Rng>,
@@ -43,7 +43,8 @@ struct View {
 }
 
 impl View {
-    /// Lets the others take a step. Returns whether the export still lives.
+    /// Called before each memory access of the export. Sometimes lets the guest or the migration take a step, and
+    /// counts down to the crash. Returns whether the export is still alive.
     fn step(&self) -> bool {
         let machine = &self.machine;
         let rng = &mut *self.machine.rng.borrow_mut();
@@ -162,7 +163,8 @@ impl World {
         PLAIN_FEATURES | if guest.has_events { EVENT_IDX } else { 0 } | if guest.target.is_some() { LOG_ALL } else { 0 }
     }
 
-    /// Starts an export. Without `bases` the hypervisor has lost the last one, and takes the used indices.
+    /// Starts a new export, with its rings at the indices `bases`. `None` means that the hypervisor has lost its
+    /// connection to the previous export, and starts the rings at their used indices.
     fn connect(&mut self, bases: Option<[u16; RINGS]>) -> Harm {
         // Some exports die while they start.
         let lasts = if self.rng.permille(200) {
@@ -255,7 +257,8 @@ impl World {
         self.device.complete(token, Ok(reply));
     }
 
-    /// Ends a write of the ring that is stopping as if it waited for free space.
+    /// Takes one running write of the ring that is stopping, and puts it back into the ring as if it were waiting for
+    /// free space.
     fn put_back(&mut self) {
         let waits = |(token, op): &(Token, VolumeOp)| op.writes() && self.device.delays_stop(*token);
         if let Some(at) = self.running.iter().position(waits) {
@@ -263,7 +266,7 @@ impl World {
         }
     }
 
-    /// The guest makes no more requests, and the export works until it may sleep. Each request must have its answer.
+    /// Pauses the guest's requests, runs the export until it is idle, and checks that every request has had a response.
     fn settle(&mut self) -> Harm {
         self.machine.guest.borrow_mut().is_running = false;
         self.machine.accesses_left.set(u64::MAX);
@@ -294,7 +297,7 @@ impl World {
         Ok(())
     }
 
-    /// The export closes the connection under a running guest. A migration may complete before the next one connects.
+    /// Shuts the export down while the guest runs, and starts a new one. A migration may complete in between.
     fn shut_down(&mut self) -> Harm {
         self.device.stop_for_shutdown();
         if self.is_dead() {
@@ -323,7 +326,8 @@ impl World {
         self.tell(&front_end::features(self.feature_bits()))
     }
 
-    /// Stops the rings, and starts them again. Without a migration this is a pause.
+    /// Stops the rings, completes the migration if one is running, and starts the rings again. Without a migration,
+    /// this models a VM that is paused and resumed.
     fn end_migration(&mut self) -> Harm {
         self.machine.guest.borrow_mut().is_running = false;
         self.machine.accesses_left.set(u64::MAX);
@@ -357,7 +361,7 @@ impl World {
             return Err("DAMAGE: the target lacks a page that the export has written".to_string());
         }
         drop(guest);
-        // A VM that was only paused keeps its marks.
+        // The target of a migration starts with empty in-flight marks. A VM that was only paused may keep its marks.
         if is_migration || self.rng.permille(500) {
             self.marks = Ram::new(MARKS_BYTES);
         }

@@ -14,17 +14,19 @@ pub(super) struct Device {
     pub(super) seal: u32,
     pub(super) stamp: Stamp,
     pub(super) table: Table,
-    /// The device has every version up to this one.
+    /// The mark up to which the device has every version. The device serves reads of the snapshots whose cut is at or
+    /// below it.
     pub(super) whole: Version,
     pages: BTreeMap<Layer, Page>,
-    /// Pages whose removal is not durable.
+    /// The pages whose removal is not durable yet, so that a power cut brings them back.
     pub(super) removed: BTreeMap<Layer, Page>,
     /// Blocks that were copied from the origin after the last checkpoint.
     pub(super) fresh: BTreeSet<usize>,
 }
 
 impl Device {
-    /// The layer whose page the view reads.
+    /// Returns the layer whose index page `view` reads: the newest page of the view itself, or else of its nearest
+    /// ancestor that has one.
     fn layer_of(&self, view: Layer) -> Option<Layer> {
         let own = |view| {
             self.pages
@@ -71,7 +73,8 @@ impl Device {
         self.pages.append(&mut self.removed);
     }
 
-    /// The disk has lied about a flush. No comparison notices the loss of a copy from the origin.
+    /// Loses the blocks that were copied from the origin since the last checkpoint, as a disk that ignores flushes
+    /// would. No comparison of the members can notice that loss.
     pub(super) fn forget(&mut self) {
         for block in std::mem::take(&mut self.fresh) {
             self.pages

@@ -29,7 +29,7 @@ enum Body {
         source: usize,
         is_resync: bool,
     },
-    /// One page of a comparison: it lists one view.
+    /// A request to list the blocks of one view, which is one page of a comparison with a complete member.
     Collect,
 }
 
@@ -40,11 +40,12 @@ pub(super) struct Member {
     pub(super) sent: VecDeque<Message>,
     /// The copies that the device has fetched, and not written yet.
     pub(super) fetched: VecDeque<Message>,
-    /// The dirty map: view and block.
+    /// The member's dirty map: the blocks that it is known to lack, as pairs of view and block.
     lacks: BTreeSet<(Layer, usize)>,
-    /// The views from this one on are still to be compared.
+    /// The next view to compare while the member joins, or `None` if no comparison is running.
     cursor: Option<Layer>,
-    /// Whether the member has listed no hole in the oldest view.
+    /// Whether the member has reported that its oldest view has no unwritten block, so that it no longer needs the
+    /// clone's origin.
     pub(super) is_flat: bool,
 }
 
@@ -75,18 +76,20 @@ pub(super) struct Attempt {
 #[derive(Default)]
 pub(super) struct Holder {
     pub(super) stamp: Stamp,
-    /// Meta's table, as far as the holder has heard.
+    /// The newest view table that the holder has received from meta.
     pub(super) known: Table,
-    /// The known table, with the view of `attempt` added.
+    /// The view table that the holder uses: `known`, with the view of `attempt` added.
     pub(super) table: Table,
     pub(super) attempt: Option<Attempt>,
     pub(super) members: [Member; DEVICES],
     written: Version,
     /// For each block, the unacknowledged write and the devices that have it.
     pub(super) writes: BTreeMap<usize, (Version, BTreeSet<usize>)>,
-    /// By view and block: true if it is lost, false if it was written anew.
+    /// The holder's record of lost blocks, by view and block: true if the block is lost in that view, false if it was
+    /// written there.
     pub(super) lost: BTreeMap<(Layer, usize), bool>,
-    /// Whether the holder has proposed to close spans, and does not know the outcome yet.
+    /// Whether the holder has proposed to close spans (to assign the layers of a deleted branch to a view, V15), and
+    /// does not know the outcome yet.
     pub(super) closes_spans: bool,
 }
 
@@ -148,7 +151,7 @@ impl World {
                 .any(|(layer, lacked)| lacked == block && is_on_path(layer))
     }
 
-    /// Whether the device has answered the holder's last table.
+    /// Whether `device` is connected, and has the holder's current view table.
     pub(super) fn has_viewed(&self, device: usize) -> bool {
         self.holder.members[device].is_connected && self.devices[device].stamp == self.holder.stamp
     }
@@ -229,7 +232,8 @@ impl World {
         }
     }
 
-    /// Goes on with the known table and the attempt, under a new number.
+    /// Rebuilds the holder's view table from meta's table and the pending snapshot attempt, and gives it a new stamp.
+    /// The dirty maps and lost blocks of a deleted view pass to the view that inherits its layers.
     pub(super) fn change_table(&mut self) {
         let [inherits, restarts, renews] = [Rule::Heir, Rule::Pages, Rule::Lost].map(|rule| self.has(rule));
         let holder = &mut self.holder;
@@ -286,7 +290,7 @@ impl World {
         self.late[device].extend(sent);
     }
 
-    /// Connects to a device. One that is no member begins to join.
+    /// Connects the holder to `device`. A device that is not a member becomes a joining member.
     pub(super) fn connect(&mut self, device: usize) {
         if self.roles[device] == Role::Out {
             if self.holder.closes_spans && self.has(Rule::NoJoin) {
@@ -343,7 +347,8 @@ impl World {
         }
     }
 
-    /// Sends a member what it lacks in its oldest view, or lets it fetch that.
+    /// Copies to `device` the blocks that it lacks in the oldest view in which it lacks any. With `is_fetch`, the
+    /// device fetches them from another member instead of getting them from the holder.
     pub(super) fn copy(&mut self, device: usize, is_fetch: bool) -> Option<()> {
         let (view, _) = *self.holder.members[device].lacks.first()?;
         let lacks = |block: &usize| self.holder.members[device].lacks.contains(&(view, *block));
@@ -367,7 +372,8 @@ impl World {
         Some(())
     }
 
-    /// Copies the origin to the connected members. No dirty map notes who misses it.
+    /// Flattens the clone by copying the origin's blocks to the connected members. Members that miss the copy are not
+    /// recorded in a dirty map.
     pub(super) fn flatten(&mut self) {
         for device in 0..DEVICES {
             if self.holder.members[device].is_connected {
@@ -381,7 +387,7 @@ impl World {
         }
     }
 
-    /// A device handles a message, and the holder hears the answer.
+    /// Lets `device` handle `message`, and the holder process the response.
     pub(super) fn deliver(&mut self, device: usize, message: Message) {
         if !self.apply(device, &message) {
             return self.holder.note_lack(device, &message);
@@ -421,7 +427,8 @@ impl World {
         }
     }
 
-    /// A device handles a message. Returns false if it refuses the message.
+    /// Lets `device` handle `message`, without a response to the holder. Returns false if the device refuses the
+    /// message.
     pub(super) fn apply(&mut self, device: usize, message: &Message) -> bool {
         let without = self.without;
         let device = &mut self.devices[device];

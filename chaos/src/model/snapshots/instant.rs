@@ -24,22 +24,25 @@ enum Phase {
 struct Volume {
     phase: Phase,
     is_released: bool,
-    /// Whether the leader cuts this volume at the end of its last generation, without its holder.
+    /// Whether the holder has released the volume, and the leader has therefore included all of its writes in the
+    /// snapshot.
     is_taken_whole: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct State {
     volumes: [Volume; VOLUMES],
-    /// Whether the leader has sent `go_on`.
+    /// Whether the leader has sent `go_on`, which tells the holders that all volumes are cut, so that they may stop
+    /// holding back responses.
     goes_on: bool,
-    /// The volume of each write, and whether the write is above the cut.
+    /// The guest's writes in order: for each its volume, and whether it came after that volume's cut, so that the
+    /// snapshot excludes it.
     writes: Vec<(usize, bool)>,
     /// Whether the guest waits for its last write.
     waits: bool,
 }
 
-/// Returns the shortest story that tears the snapshots.
+/// Returns the shortest scenario in which the snapshots contain a write without its predecessor, if there is one.
 pub(super) fn search(without: Option<Rule>) -> Option<Found> {
     let mut seen = BTreeSet::new();
     let mut queue = VecDeque::from([(State::default(), String::new())]);

@@ -29,13 +29,13 @@ const CHANGES_MAX: u64 = 40;
 /// A scenario that violates an invariant of the snapshot model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
-    /// The acts, in the words of [`rules`].
+    /// The steps of the scenario, in the syntax of the stories in [`rules`].
     pub story: String,
     /// The violation at the end of the story.
     pub harm: String,
 }
 
-/// Plays the story of `rule` in a world that lacks the rule `without`. Returns the harm, if there is any.
+/// Runs the scenario of `rule` with the rule `without` disabled. Returns the violation, if there is one.
 pub fn show(rule: Rule, without: Option<Rule>) -> Option<Found> {
     match rule.about().story {
         "" => instant::search(without),
@@ -43,7 +43,8 @@ pub fn show(rule: Rule, without: Option<Rule>) -> Option<Found> {
     }
 }
 
-/// Takes a random walk for each seed, with all rules. Returns the first one that does harm, without needless acts.
+/// Takes a random walk for each seed, with all rules enabled. Returns the first seed that violates an invariant, with
+/// its scenario reduced to the necessary steps.
 pub fn walk(seeds: std::ops::Range<u64>) -> Option<(u64, Found)> {
     let stories: Vec<Vec<Act>> = RULES.iter().map(|about| Act::parse(about.story)).collect();
     seeds.into_iter().find_map(|seed| {
@@ -59,7 +60,7 @@ pub fn walk(seeds: std::ops::Range<u64>) -> Option<(u64, Found)> {
     })
 }
 
-/// Splices some stories into each other, then adds, moves and drops acts.
+/// Generates a random scenario: splices some of the `stories` into each other, then adds, moves and drops steps.
 fn draw(rng: &mut Rng, stories: &[Vec<Act>]) -> Vec<Act> {
     let mut acts = Vec::new();
     for _ in 0..rng.within(1, STORIES_MAX) {

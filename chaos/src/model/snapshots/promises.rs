@@ -67,7 +67,8 @@ impl World {
         Ok(())
     }
 
-    /// A reader may have an old configuration, so devices that are no members answer too. It then knows the origin.
+    /// Checks every snapshot read that the device `at` would serve. A reader may have an outdated configuration, so
+    /// devices that are not in sync are checked too. Such a reader still falls back to the clone's origin.
     fn read_snapshots(&mut self, at: usize) -> Result<(), String> {
         let device = &self.devices[at];
         let has_origin = self.has_origin || self.roles[at] != Role::InSync;
@@ -87,7 +88,8 @@ impl World {
     }
 }
 
-/// A read returns a version. Later reads must return the same one.
+/// Checks that a read may return `version`. If so, narrows `allowed` to that version, because later reads must return
+/// the same one.
 fn see(allowed: &mut Vec<Version>, version: Version, has_origin: bool) -> Result<(), String> {
     if version == HOLE && !has_origin {
         return Err("has a hole and no origin".to_string());

@@ -9,7 +9,7 @@ pub struct About {
     pub name: &'static str,
     /// The harm that follows if the rule is omitted.
     pub left_out: &'static str,
-    /// The acts that show this harm. Empty if the search in `instant` finds them.
+    /// The scenario that shows the harm. Empty for the rules whose scenario the exhaustive search in `instant` finds.
     pub(super) story: &'static str,
 }
 

@@ -57,17 +57,19 @@ impl Table {
         self.owners.get(layer).copied().unwrap_or(Some(self.head()))
     }
 
-    /// The view, its parent, and so on.
+    /// Iterates over `view` and its ancestors, from `view` to the root.
     pub(super) fn path(&self, view: Layer) -> impl Iterator<Item = Layer> + '_ {
         std::iter::successors(Some(view), |view| self.views[view].parent)
     }
 
-    /// Versions above this one were born in the view.
+    /// Returns the cut of the parent of `view`. Higher versions were written in `view` itself, and the others are
+    /// inherited.
     pub(super) fn floor(&self, view: Layer) -> Version {
         self.views[&view].parent.map_or(HOLE, |parent| self.views[&parent].cut)
     }
 
-    /// Closes the head at `cut`, and opens the head `number` with this parent.
+    /// Turns the head into a snapshot of all versions up to `cut`, and creates a new head `number` as a child of
+    /// `parent`.
     pub(super) fn open(&mut self, cut: Version, parent: Layer, number: Layer) {
         let closed = self.head();
         self.views.entry(closed).and_modify(|view| view.cut = cut);
@@ -98,7 +100,8 @@ impl Table {
         }
     }
 
-    /// Gives each layer that has no view to the next view. With `only_root`, no other view gets any (V15).
+    /// Assigns each layer that has lost its view to the view of the next higher layer. With `only_root`, layers are
+    /// assigned only to the root view (V15).
     pub(super) fn close_spans(&mut self, only_root: bool) {
         for layer in (0..self.head()).rev() {
             let next = self.owner(layer + 1).filter(|next| !only_root || *next == self.root());

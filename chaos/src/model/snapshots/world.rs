@@ -22,7 +22,8 @@ macro_rules! verbs {
             $($(#[$doc])* $verb,)*
         }
 
-        /// Each verb, its word, and the letters of its objects: devices, blocks, or snapshots by age.
+        /// For each verb: its word in scenarios, and the characters that are valid as its argument. These name devices
+        /// (`abc`), blocks (`xy`), or snapshots from the oldest on (`0123`).
         const VERBS: &[(Verb, &str, &str)] = &[$((Verb::$verb, $word, $objects),)*];
     };
 }
@@ -30,7 +31,7 @@ macro_rules! verbs {
 verbs! {
     /// A new holder compares all members.
     Attach = "attach" "",
-    /// A new holder does not hear this member, and ejects it.
+    /// A new holder attaches without reaching this member, and ejects it.
     Skip = "attach-without" "abc",
     Release = "release" "",
     Write = "write" "xy",
@@ -42,7 +43,8 @@ verbs! {
     Read = "read" "abc",
     /// The device reads a message of a connection that has ended.
     Late = "late" "abc",
-    /// All connected members read, are compared and filled, and hear how far they are whole.
+    /// The connected members catch up: they process their messages, are compared, get the blocks that they lack, and
+    /// are told up to which version they are complete.
     Calm = "calm" "",
     Cut = "cut" "abc",
     Connect = "connect" "abc",
@@ -56,10 +58,11 @@ verbs! {
     /// The device writes what it has fetched.
     Store = "store" "abc",
     Remove = "remove" "abc",
-    /// All connected devices remove their dead pages, and write a checkpoint.
+    /// All connected devices remove the index pages that no view reads, and write a checkpoint.
     Tidy = "tidy" "",
     Power = "power" "abc",
-    /// The holder dies, and the device loses copies from the origin that it had called durable.
+    /// The holder dies, and the device loses the copies from the origin since its last checkpoint, although it had
+    /// reported them as durable.
     Forget = "forget" "abc",
     Tell = "tell" "",
     Close = "close" "",
@@ -67,7 +70,8 @@ verbs! {
     Commit = "commit" "",
     GiveUp = "give-up" "",
     Refresh = "refresh" "",
-    /// All steps of a snapshot by the holder.
+    /// The holder takes a snapshot from start to finish: `close`, `ready`, `commit` and `refresh`, with the members
+    /// catching up in between.
     Snapshot = "snapshot" "",
     /// Meta takes a snapshot without a holder.
     Freeze = "meta-snapshot" "",
@@ -135,7 +139,8 @@ pub(super) struct World {
     pub(super) has_origin: bool,
     /// The snapshot attempts that are in flight to the metadata servers.
     pub(super) proposals: VecDeque<Attempt>,
-    /// The table revision of a proposal to close spans.
+    /// The revision of the view table for which a holder has proposed to close spans (V15), while that proposal is in
+    /// flight.
     pub(super) spans_proposed: Option<u32>,
     pub(super) devices: [Device; DEVICES],
     /// For each device, the unread messages of connections that have ended.
@@ -147,7 +152,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// A new clone with its first holder.
+    /// Creates a world with a new clone, attached by its first holder.
     pub(super) fn new(without: Option<Rule>) -> World {
         let mut world = World {
             without,
@@ -162,7 +167,8 @@ impl World {
         self.without != Some(rule)
     }
 
-    /// Does the acts. Then all devices return, and the volume must become `told`. Fails with the broken promise.
+    /// Takes the steps `acts`. Then all devices return, and the volume must become `told`: every member has the current
+    /// view table, is complete, and has removed its unused pages. Returns the first violation as an error.
     pub(super) fn play(&mut self, acts: &[Act]) -> Result<(), String> {
         self.act_all(acts)?;
         if !self.is_held {
@@ -303,7 +309,8 @@ impl World {
     pub(super) fn set_role(&mut self, device: usize, role: Role) {
         self.roles[device] = role;
         self.holder.members.iter_mut().for_each(|member| member.is_flat = false);
-        // Rule 27, not this model, protects what a member is given after the end of the origin.
+        // Once the clone no longer has an origin, the model does not let a member lose the copies that it has received.
+        // Rule 27 protects those, and is outside this model.
         if !self.has_origin {
             self.devices[device].fresh.clear();
         }
@@ -343,7 +350,8 @@ impl World {
             .flat_map(|view| (0..BLOCKS).map(|block| (*view, block)))
         {
             let base = heard.iter().map(|device| self.devices[*device].born(view)[block]).max();
-            // Copies from the origin are below every watermark, so nobody lists them.
+            // Skip copies from the origin: their version is below every watermark, so a real comparison does not list
+            // them.
             if let Some(base) = base.filter(|base| *base > ORIGIN) {
                 heard
                     .iter()
@@ -395,7 +403,8 @@ impl World {
         Some(())
     }
 
-    /// Closes the head with all of the last generation: a snapshot or a rollback of a volume that nobody holds.
+    /// Closes the head after all writes of the last generation, and opens a new head as a child of `parent`. This is
+    /// how meta takes a snapshot of a volume without a holder, or rolls it back.
     fn open_head(&mut self, parent: Layer) {
         if self.is_settled || !self.has(Rule::Settled) {
             self.last_number += 1;

@@ -7,7 +7,7 @@ const B: VolumeId = VolumeId(2);
 const NOW: Time = Time::ZERO;
 const LINEAR: &str = "reads are linearizable, and what was acknowledged stays";
 
-/// A history whose operations are whole blocks. A session's number is its generation.
+/// Builder for test histories whose operations cover whole blocks. Each session's number equals its generation.
 #[derive(Default)]
 struct Story {
     history: History,

@@ -1,4 +1,5 @@
-//! The operator's part in rule FD8: `cairn volume adopt --accept-loss` for a wait that no device can end any more.
+//! Simulates the operator who runs `cairn volume adopt --accept-loss` when a group waits for data that no device can
+//! supply any more (rule FD8).
 //!
 //! An accepted loss excuses no stale read: the history is checked as in any other seed.
 
@@ -16,20 +17,20 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// Interval at which the operator looks at the waits.
+/// Interval at which the operator looks for groups that wait for a device.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The operator's knowledge of the groups that wait for a device.
 #[derive(Default)]
 pub(super) struct Waits {
     next_poll: Time,
-    /// The volumes for which the leader has ever shown a wait.
+    /// The volumes for which the leader has ever reported that a group waits for a device.
     pub(super) volumes: BTreeSet<VolumeId>,
 }
 
 impl World {
-    /// Accepts the losses that a faulty disk has caused, and dismisses the reports of saved writes (rule FD11). Any
-    /// other wait must end without an operator, or the seed fails.
+    /// Lets the operator accept the losses that a faulty disk has caused, and dismiss the reports of discarded writes
+    /// that a node has saved to files (rule FD11). Any other wait must end without an operator, or the seed fails.
     pub(super) fn accept_losses(&mut self) -> Result<(), Violation> {
         let now = self.now();
         if now < self.waits.next_poll {
@@ -59,7 +60,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether `wait` needs an operator, and none of its devices can bring the data back.
+    /// Whether `wait` is for lost commits, so that only an operator can end it, and each device that it waits for is
+    /// gone or may have lost commits itself.
     fn is_futile(&self, wait: &WaitEnd) -> bool {
         let is_gone_or_faulty = |device: &DeviceId| {
             let is_faulty = |node: u8| self.disks[usize::from(node)].may_have_lost_commits;

@@ -16,7 +16,8 @@ use super::process::Process;
 use super::world::{Event, Session, SessionPhase, World};
 use crate::checker::history::{OpKind, OpNumber, Violation};
 
-/// Maximum pause between two operations of a guest that takes part in a scripted scenario (a play).
+/// Upper limit on the typical pause between two operations of a guest that takes part in a scripted fault sequence (see
+/// `split`).
 const AIMED_THINK: Duration = Duration::from_millis(4);
 
 /// Interval at which a migrating guest checks whether it may begin at its target.
@@ -44,7 +45,8 @@ impl World {
             guest: Guest::new(number, rng),
             generation: None,
             done: 0,
-            // A recovery or a rollback may have lost the size that guests know.
+            // A metadata recovery or a rollback may have shrunk the volume below the size that guests use. Zero makes
+            // `submit` tell the client the size before the first operation.
             told_bytes: if self.options.recoveries > 0 || self.options.snapshots {
                 0
             } else {
@@ -227,7 +229,8 @@ impl World {
             Ok(reply) if self.devices.is_probe(number) => self.probed(index as usize, number, &reply)?,
             Ok(reply) => {
                 self.ops_done += 1;
-                // The step that answers a write can also end the attachment. The write belongs to the last generation.
+                // The client may lose its attachment in the same step in which it acknowledges a write, and then
+                // reports no generation. The write belongs to the session's last generation.
                 let changes = matches!(plan.kind, OpKind::Write | OpKind::Zero);
                 let last = self.sessions[index as usize].generation.filter(|_| changes);
                 let generation = generation.or(last).unwrap_or(Generation::NONE);
@@ -237,7 +240,8 @@ impl World {
                 };
                 debug_assert!(plan.kind != OpKind::Read || matches!(reply, VolumeReply::Read(_)));
                 self.history.done(now, number, generation, bytes)?;
-                // A flush completes at once, even during a take-over, because all acknowledged writes are durable.
+                // A flush does not show that its guest still holds the volume. It completes at once, even during a
+                // take-over, because all acknowledged writes are durable already.
                 if !plan.is_flush() {
                     self.check_guest(index as usize, generation)?;
                     self.device_lives(index as usize, number);

@@ -1,13 +1,13 @@
-//! One faulty disk beside all other faults: it corrupts the blocks of guests or the store's own, or returns to an
-//! earlier state.
+//! Simulates one faulty disk in addition to all other faults. The disk corrupts guest data or the store's metadata, or
+//! reverts to an earlier state.
 //!
-//! These faults are limited by data, not by kind. Anything may happen as long as each acknowledged write keeps an
-//! intact copy:
+//! Any combination of faults is allowed as long as each acknowledged write keeps an intact copy. These limits ensure
+//! that:
 //! - Only one device is faulty, and each write is acknowledged by two.
-//! - The disk is sound from the moment when a volume may have a single replica. Earlier damage stays.
-//! - A device never opens without commits whose loss nobody can notice. An empty device takes its place instead.
+//! - No new fault hits the disk once a volume may have a single replica. Earlier damage stays.
+//! - If the device has lost commits and nobody could detect that, an empty device replaces it before its node starts.
 //!
-//! The operator also replaces the disk when its store gives up, or when it has lost writes and holds no replica.
+//! The operator also replaces the disk when its store fails, or when it has lost writes and holds no replica.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,15 +35,16 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
 const TEND_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of earlier states of the disk that are kept for a revert.
 const IMAGES_MAX: usize = 8;
-/// The setting `rebuild-after` in seeds with corruption. It is longer than any absence of a node, because a wait for a
-/// device ends after this time, and may then lose a write.
+/// The setting `rebuild-after` in seeds with corruption. A group stops waiting for a missing device after this time,
+/// and may then lose a write. So it is longer than any absence of a node.
 const REBUILD_AFTER: Duration = Duration::from_secs(90);
 
-/// Number of bits that flip in the last `RECENT_BLOCKS` written blocks, just before a volume is lowered to a single
-/// replica.
+/// Number of bits that are flipped in the last `RECENT_BLOCKS` written blocks just before a volume is reduced to one
+/// replica. The cluster must repair them before it removes the other replicas (rule RC6).
 const LATENT_FLIPS: usize = 16;
 const RECENT_BLOCKS: usize = 64;
-/// Time for which guests are idle after these flips, so that their reads do not repair the damage before the lowering.
+/// Time for which guests are idle after the `LATENT_FLIPS`. Otherwise their reads would repair the damage, and the
+/// verification before a replica is removed would have nothing to find.
 pub(super) const QUIET_SPAN: Duration = Duration::from_secs(12);
 
 /// The faults that corrupt blocks.
@@ -65,7 +66,8 @@ pub(super) struct BadDisk {
     is_spared: bool,
     /// The time until which guests begin no operation.
     pub(super) quiet_until: Time,
-    /// Whether the disk is used even if it has lost commits that nobody can notice. The caller then judges the result.
+    /// Whether the disk stays in use even if it has lost commits undetectably. `disk_faults` sets this, and judges the
+    /// outcome itself.
     pub(super) keeps_unnoticed_losses: bool,
 }
 
@@ -95,13 +97,14 @@ impl Options {
         self.draw.scenario == Scenario::Corruption && features.iter().any(|it| self.draw.has(*it))
     }
 
-    /// Lets each write of the scenario `corruption` keep an intact copy through the restarts of nodes.
+    /// If a feature restarts nodes in the scenario `corruption`, applies the limits of this module to the seed, so that
+    /// each acknowledged write keeps an intact copy.
     pub(super) fn prepare_for_restarts(&mut self) {
         if !self.restarts_corrupting_node() {
             return;
         }
         self.use_bad_disk(&[]);
-        // Only these features keep a sound node away for long.
+        // Only these two features keep a healthy node offline for so long that a wait for it could time out.
         if self.draw.has(Feature::Recovery) || self.draw.has(Feature::Outages) {
             self.rebuild_after = REBUILD_AFTER;
         }
@@ -135,8 +138,9 @@ impl World {
         }
     }
 
-    /// Replaces the disk if its store has given up, and keeps its present state for a later revert. This goes on after
-    /// the faults have ended, because the store may find damage at any time.
+    /// Does the operator's periodic check of the faulty disk: replaces it if its store has failed or it can get no more
+    /// replicas, and saves an image for a later revert. The checks continue after the faults have ended, because the
+    /// store may find damage at any time.
     pub(super) fn tend_bad_disk(&mut self) {
         let node = self.victim();
         let has_failed = match self.slots.get(&Process::Node(node)).and_then(|it| it.actor.as_ref()) {
@@ -152,7 +156,8 @@ impl World {
         self.later(TEND_INTERVAL, Strike::TendBadDisk);
     }
 
-    /// Whether the faults have ended, and the disk has lost writes and has no replica. It would never get one again.
+    /// Whether the faults have ended, and the faulty disk is flagged as having lost writes and holds no replica. The
+    /// leader would never place a replica on it again.
     fn is_bad_disk_useless(&self) -> bool {
         let device = self.setup.device(self.victim());
         let is_useless = |state: &State| {
@@ -166,7 +171,8 @@ impl World {
         !self.faulting.active && self.newest_state().is_some_and(is_useless)
     }
 
-    /// Whether `node` has the faulty disk, and a fault may have hit blocks without which its store can't go on.
+    /// Whether `node` has the faulty disk, and a fault may have hit the store's metadata, so that the store may rightly
+    /// fail.
     pub(super) fn may_be_unusable(&self, node: u8) -> bool {
         self.options.has_bad_disk() && self.disks[usize::from(node)].has_lied()
     }
@@ -182,7 +188,8 @@ impl World {
         self.bad_disk.images.clear();
     }
 
-    /// Returns the time for which the leader waits for a replaced disk, before it rebuilds its replicas.
+    /// Returns the extra time that the final checks must allow if the faulty disk was replaced. The leader waits that
+    /// long (`rebuild-after`) for the old disk before it rebuilds its replicas elsewhere.
     pub(super) fn replacement_delay(&self) -> Duration {
         match self.options.has_bad_disk() && self.setup.has_renewed() {
             true => self.options.rebuild_after,
@@ -190,8 +197,8 @@ impl World {
         }
     }
 
-    /// Replaces the disk of `node` before it starts, if its store has refused it, or if it has silently lost commits
-    /// that the metadata servers have not heard of. A lost write can leave such a log.
+    /// Replaces the disk of `node` before the node starts, if its store has refused to open it, or if a dropped write
+    /// has cut commits off its log and nobody could detect that.
     pub(super) fn screen_bad_disk(&mut self, node: u8) {
         let disk = &self.disks[usize::from(node)];
         let is_screened = self.options.has_bad_disk() && disk.has_lost_write && !self.bad_disk.keeps_unnoticed_losses;
@@ -200,7 +207,8 @@ impl World {
         }
     }
 
-    /// Whether the faulty disk has lost commits of which neither the disk nor the metadata servers have a trace.
+    /// Whether the faulty disk has lost commits undetectably: its log shows no damage, and the metadata servers have
+    /// not recorded a higher commit number for it.
     pub(super) fn has_unnoticed_loss(&self) -> bool {
         let disk = &self.disks[usize::from(self.victim())];
         let Ok(opened) = self.setup.inspect_device(self.victim(), disk.image_as_read()) else {
@@ -220,18 +228,19 @@ impl World {
         let device = self.setup.device(self.victim());
         let states = self.newest_state().into_iter().chain(self.states_at_death.values());
         let records = states.filter_map(|state| state.devices().get(&device));
-        // The newest state comes first.
+        // `newest_state` comes first in the chain. The states of stopped servers are only a fallback.
         records.map(|record| record.commit_seq).next().unwrap_or_default()
     }
 
-    /// Ends the faults of the disk, because a volume is to have a single replica. Returns false, and changes nothing,
-    /// if the disk may be hiding damage that could later cost its entire store.
+    /// Stops injecting faults into the disk, because a volume is about to be reduced to one replica. Returns false, and
+    /// changes nothing, if the store's metadata may be damaged already, which could later destroy the entire store.
     pub(super) fn spare_bad_disk(&mut self) -> bool {
         let node = self.victim();
         if self.may_be_unusable(node) {
             return false;
         }
-        // The lowering must find and repair the damage that no read has met yet (rule RC6).
+        // Plant damage that no read has found yet. The cluster must find and repair it before it removes a replica
+        // (rule RC6).
         let has = |feature| self.options.draw.has(feature);
         if has(Feature::CorruptData) && !has(Feature::CorruptStore) && !self.bad_disk.is_spared {
             self.bad_disk.quiet_until = self.now() + QUIET_SPAN;
@@ -247,7 +256,7 @@ impl World {
         self.bad_disk.is_spared
     }
 
-    /// Keeps the disk as a power cut would leave it now.
+    /// Saves an image of the faulty disk as a power cut would leave it now, for `revert_disk` to restore later.
     pub(super) fn keep_image(&mut self) {
         if !self.options.draw.has(Feature::RevertedDisk) || !self.faulting.active {
             return;
@@ -260,8 +269,8 @@ impl World {
         self.bad_disk.images.push_back(image);
     }
 
-    /// Cuts the power of the faulty disk's node, and returns the disk to an earlier state, if there is one of which the
-    /// metadata servers can tell that it is old.
+    /// Cuts the power of the faulty disk's node, and restores an earlier image of the disk. Uses only an image whose
+    /// last commit is older than the one that the metadata servers have recorded, so that they can detect the loss.
     pub(super) fn revert_disk(&mut self) {
         let node = self.victim();
         let known = self.known_commit();

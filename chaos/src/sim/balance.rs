@@ -25,7 +25,7 @@ const BALANCE_BOUND: Duration = Duration::from_secs(600);
 const QUIET: Duration = Duration::from_secs(25);
 /// Replaces `QUIET` if there are racks, because the leader moves replicas apart only after a minute.
 const QUIET_WITH_RACKS: Duration = Duration::from_secs(80);
-/// Number of groups of each volume that get a fictitious size.
+/// Maximum number of groups that get a fictitious size, in each of the first three volumes.
 pub(super) const SIZED_GROUPS: u8 = 3;
 const UNIT_BYTES: u64 = 1 << 20;
 
@@ -33,14 +33,14 @@ const UNIT_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     pub(super) seed: u64,
-    /// The number of groups of each of the first volumes, up to [`SIZED_GROUPS`].
+    /// For each of the first three volumes, the number of groups that get a fictitious size: at most [`SIZED_GROUPS`].
     pub(super) groups: [u8; 3],
     /// Number of racks that the nodes report. Volumes still require only distinct hosts.
     pub(super) racks: u8,
 }
 
 impl Sizes {
-    /// The size of each replica of a group.
+    /// Returns the fictitious size of each replica of group `id`, in bytes.
     pub(super) fn of_group(&self, id: GroupId) -> u64 {
         match self.groups.get(id.volume.0 as usize - 1) {
             Some(groups) if id.index.0 < *groups => self.drawn(id.volume.0, id.index.0),
@@ -50,12 +50,13 @@ impl Sizes {
 
     fn drawn(&self, volume: u64, index: u8) -> u64 {
         let drawn = mix(self.seed ^ (volume << 40) ^ (u64::from(index) << 32));
-        // Thin volumes have groups that were never written.
+        // Make some groups empty, like the groups of a thinly provisioned volume that were never written.
         let is_empty = index > 0 && (drawn >> 32).is_multiple_of(2);
         if is_empty { 0 } else { (1 + drawn % 3) * UNIT_BYTES }
     }
 
-    /// The capacity of a device. The smallest is 80 % full with a replica of every group, so each repair has a place.
+    /// Returns the fictitious capacity of `device` in bytes. Even the smallest device is only 80 % full with a replica
+    /// of every group, so a rebuild never fails for lack of space.
     pub(super) fn of_device(&self, device: &DeviceId) -> u64 {
         let groups = (1..)
             .zip(self.groups)
@@ -75,7 +76,8 @@ impl Sizes {
     }
 }
 
-/// Counts the members other than `leaving` that share a rack with `device`, and those that share its host.
+/// Counts the in-sync members of `group`, other than `leaving`, that share a rack with `device`, and those that share
+/// its host.
 fn shared_fate(state: &State, group: &Group, leaving: &DeviceId, device: &DeviceId) -> [usize; 2] {
     let domain = |id: &DeviceId| state.nodes().get(&state.devices()[id].node).map(|node| &node.domain);
     let others = group
@@ -105,7 +107,8 @@ fn is_less_safe(state: &State, group: &Group, from: &DeviceId, to: &DeviceId) ->
     after[0] > before[0] || after[1] > before[1]
 }
 
-/// Describes the fault of a balancing move that the leader proposes in `state`, if it has one.
+/// Checks a balancing move that the leader proposes in `state`. Returns a description if the move is unsafe or would
+/// overfill its target.
 pub(super) fn judge_move(state: &State, sizes: &Sizes, command: &MoveMember) -> Option<String> {
     let MoveMember {
         volume,
@@ -146,7 +149,8 @@ impl World {
         )
     }
 
-    /// Checks that balancing ends after the faults, does not go in circles, and omits no move that would clearly help.
+    /// Checks that balancing ends after the faults, moves no replica back and forth, and omits no move that would
+    /// clearly help.
     pub(super) fn come_to_balance(&mut self) -> Result<(), Violation> {
         let Some(sizes) = self.options.sizes else { return Ok(()) };
         let quiet = if sizes.racks.max(self.options.racks) > 0 {
@@ -171,7 +175,8 @@ impl World {
                     .filter_map(|(id, it)| Some((*id, it.moving.as_ref()?.to))),
             );
             for (id, to) in moves.difference(&last) {
-                // The first move may stem from the time of the faults, and a second one may follow other groups' moves.
+                // Allow two moves of a group to the same device: the first may have begun during the faults, and the
+                // moves of other groups may justify a second.
                 let times: &mut u8 = begun.entry((*id, *to)).or_default();
                 *times += 1;
                 if *times > 2 {
@@ -199,8 +204,9 @@ impl World {
         }
     }
 
-    /// A safe move between devices that differ by over 10 points, after which the emptier one is still not the fuller.
-    /// For an empty replica, the levels are those that the devices may reach, and the unwritten part of them (rule L5).
+    /// Describes a safe move of a replica of `group` that the leader should have made, if there is one. The source must
+    /// be fuller than the target by over 10 percentage points, and at least as full after the move. For an empty
+    /// replica, this must hold both for the provisioned space of the devices and for its unwritten part (rule L5).
     fn helpful_move(&self, state: &State, sizes: &Sizes, id: GroupId, group: &Group) -> Option<String> {
         let is_usable = |device: &DeviceId| {
             self.setup

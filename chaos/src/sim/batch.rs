@@ -25,13 +25,13 @@ pub struct Totals {
     pub events: u64,
     /// Number of frames that have arrived.
     pub frames: u64,
-    /// Number of repair and resync copies that went through a coordinator.
+    /// Number of repair and resync copies that went through the client that holds the volume.
     pub copies: u64,
     /// Number of repair and resync copies that went directly from node to node.
     pub fetched: u64,
     /// Number of sessions, each of which is one client's use of one volume.
     pub sessions: u64,
-    /// Number of acknowledged writes whose durability on a quorum was checked at once.
+    /// Number of writes that were checked to be durable on a quorum at the moment of their acknowledgement.
     pub probes: u64,
     /// Number of blocks whose history was checked.
     pub blocks: u64,
@@ -43,7 +43,7 @@ pub struct Totals {
     pub compression: BTreeMap<&'static str, u64>,
     /// Number of seeds that have reached each coverage mark.
     pub marks: BTreeMap<&'static str, u64>,
-    /// Number of seeds that have used each excuse.
+    /// Number of seeds in which a checker accepted an apparent violation, by the name of the exception in `excuses`.
     pub excuses: BTreeMap<&'static str, u64>,
     /// Number of errors that guests have received, by kind.
     pub errors: BTreeMap<String, u64>,
@@ -132,8 +132,8 @@ impl Overrides {
         report
     }
 
-    /// Runs seeds until each of `counters` was counted in one of them, and returns the last report. Unlike a test of a
-    /// fixed seed, this fails when its case no longer occurs.
+    /// Runs seeds until each of `counters` has been above zero in at least one of them, and returns the last report. A
+    /// test with a fixed seed would silently stop covering its case when the code changes, whereas this one fails.
     ///
     /// # Panics
     /// If a seed violates a promise, or a bounded number of seeds does not reach a counter.

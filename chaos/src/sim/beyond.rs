@@ -1,6 +1,6 @@
-//! Detects groups that can no longer be served. In such a group fewer than `W` (the write quorum) devices of the
-//! in-sync set `I` known to the metadata servers are left, permanently, and no other device could stand in, whether a
-//! member or one that could be assigned. I/O then waits for an operator (rule 20).
+//! Detects groups that can no longer be served. Such a group has permanently lost so many in-sync members that no write
+//! quorum is left, and no other member or spare device can take their place. Its I/O then waits for an operator
+//! (rule 20).
 //!
 //! These groups are found by counting devices. Only the waiting is excused: acknowledged writes must still be on the
 //! remaining devices.
@@ -55,7 +55,8 @@ impl World {
             let needed = usize::from(needed);
             let others = group.joining.iter().chain(&group.stale);
             let mut others = others.filter_map(|member| self.setup.node_of(member));
-            // Only one device at a time can stand in, and only beside a member that has all data.
+            // A substitute can restore the quorum only if just one member is missing from it, and an in-sync member is
+            // left to copy the data from.
             let can_be_helped = !left.is_empty() && left.len() + 1 >= needed;
             let helped = can_be_helped && (others.any(|node| !is_missing(node)) || self.places(state, &left) >= needed);
             if left.len() < needed && !helped {
@@ -75,8 +76,8 @@ impl World {
         }
     }
 
-    /// Ends all drains if a group can't be served. Without a race, a device is lost only while there is a spare, but a
-    /// drain that begins before the leader knows of the loss can take that spare away.
+    /// Cancels all drains if a group can't be served. Without `Options::race`, a device is lost only while a spare
+    /// exists. But a drain that begins before the leader knows of the loss can make that spare ineligible.
     pub(super) fn undrain_for_lost_devices(&mut self) -> Result<(), Violation> {
         if self.options.race || self.groups_short_of(|node| self.losses.gone.contains(&node)).is_empty() {
             return Ok(());
@@ -94,7 +95,8 @@ impl World {
         }
     }
 
-    /// Whether `op` needs a group of `beyond`, in its own volume or in an origin.
+    /// Whether `op` can never complete, because it needs one of the unavailable groups in `beyond`. The group may
+    /// belong to its volume, or to a volume from which that was cloned.
     pub(super) fn can_not_end(&self, beyond: &BTreeMap<GroupId, Vec<u8>>, volume: usize, op: &Op) -> bool {
         let line = self.history.line_of(self.volumes[volume].created.id);
         !beyond.is_empty()

@@ -13,7 +13,7 @@ const ATTEMPT: Duration = Duration::from_millis(700);
 const DEADLINE: Duration = Duration::from_secs(8);
 /// Pause before the next attempt, after a server could not handle the call.
 const PAUSE: Duration = Duration::from_millis(40);
-/// The pause while the metadata is being recovered.
+/// Pause before the next attempt after the response `Later`, which callers get during a recovery of the metadata.
 const LONG_PAUSE: Duration = Duration::from_millis(400);
 
 /// Number of low bits of a message's id that count the attempts of its call. They prevent a late response from being
@@ -69,7 +69,7 @@ impl Caller {
         id
     }
 
-    /// The number of the call to which an answer belongs.
+    /// Returns the number of the call to which the message with this `id` belongs.
     pub fn number(id: u64) -> u64 {
         id >> ATTEMPT_BITS
     }

@@ -18,11 +18,11 @@ mod known_seeds;
 use self::known_seeds::KnownSeeds;
 
 /// Seeds that differ by a multiple of this number are *variants*: they have the same cluster, workload and mix of
-/// faults, and differ in the order of events. If a change of the code has spoilt a known seed, its variants are still
-/// more likely to show the bug than other seeds are.
+/// faults, but another order of events. If a known seed no longer exposes its bug after a code change, its variants are
+/// more likely to expose it than other seeds are.
 const VARIANT_STEP: u64 = 1_000_000;
 
-/// The scenarios for a bug that needs no special one.
+/// The scenarios in which to search for a planted bug that needs no particular scenario.
 const GENERAL: &[Scenario] = &[
     Scenario::Mixed,
     Scenario::Zombies,
@@ -61,9 +61,9 @@ fn is_about(planted: Planted, options: &Options) -> bool {
             Partition::of(options) == Some(Partition::NodeCutOff) && options.ending != Ending::Held
         }
         Planted::CutOffMoves => Partition::of(options) == Some(Partition::ClientCutOff),
-        // A group must stay degraded to the end.
+        // With three nodes, a lost one can't be replaced, so a group stays degraded to the end.
         Planted::DegradedNotReported => options.nodes == 3,
-        // A new group must have other members than the old ones.
+        // With five nodes, a group that a growth adds can have other members than the existing groups.
         Planted::NewGroupUnannounced => options.nodes >= 5,
         Planted::NameOfRun | Planted::ReleaseIsGoodbye => options.clients > 1,
         Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
@@ -76,7 +76,8 @@ fn is_about(planted: Planted, options: &Options) -> bool {
     }
 }
 
-/// Bugs that no seed is known to show yet, so that they are only tried by name: see DESIGN.md, "Planted bugs".
+/// Planted bugs that no known seed exposes. They are searched for only if named on the command line: see DESIGN.md,
+/// "Planted bugs".
 const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
     Planted::NewGroupUnannounced,
@@ -151,7 +152,7 @@ fn scenarios_of(planted: Planted) -> &'static [Scenario] {
     }
 }
 
-/// Returns the features that a bug needs. Its seeds have no others, which would only cost time.
+/// Returns the features that a seed needs to expose the bug. The search enables no others, which would only cost time.
 fn features_of(planted: Planted) -> &'static [Feature] {
     use {Feature as F, Planted as P};
     match planted {
@@ -164,9 +165,11 @@ fn features_of(planted: Planted) -> &'static [Feature] {
         P::NewGroupUnannounced => &[F::Recovery, F::VolumeGrowth],
         P::NewGroupBelowCut => &[F::Snapshots, F::VolumeGrowth],
         P::CompressUnverified | P::CompressStale | P::ContainerFreedEarly => &[F::Compression],
-        // Only these seeds check that a sound disk has no damaged block. In others a repair hides the bug.
+        // Only seeds with compression check that a healthy disk has no damaged block. In other seeds, a repair hides
+        // the bug.
         P::ChecksumUnverified => &[F::Compression],
-        // Production's store makes a seal durable after the writes that came before it, whatever its host waits for.
+        // Only the model store lets a seal become durable before earlier writes. The production store keeps their
+        // order, and so hides the bug.
         P::WritesOvertakeSeal => &[F::ModelStore],
         P::HandoverIgnored => &[F::Vhost],
         P::DoubtForgotten | P::DoubtIgnored | P::UnacknowledgedDamageKept | P::DamagedReadFailsEarly => {
@@ -233,7 +236,7 @@ fn focus_of(planted: Planted) -> Option<Focus> {
     }
 }
 
-/// Returns the options of a seed with a bug.
+/// Returns the options of `seed` with the bug `planted`, tuned to make the bug likely to show.
 pub fn options_of(planted: Planted, seed: u64) -> Options {
     use Planted as P;
     let overrides = Overrides::only(scenarios_of(planted), features_of(planted));
@@ -282,16 +285,16 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     options
 }
 
-/// Returns the seeds to try after `known` has shown the bug before: that one, and then its variants in turn with the
-/// seeds that follow it.
+/// Returns the seeds to try for a bug that the seed `known` has exposed before: first `known`, and then alternately its
+/// variants (see `VARIANT_STEP`) and the seeds that follow it.
 fn seeds_near(known: u64) -> impl Iterator<Item = u64> {
     let base = known % VARIANT_STEP;
     let others = (1..).flat_map(move |step| [known + step * VARIANT_STEP, base + step]);
     std::iter::once(known).chain(others)
 }
 
-/// Returns the options of the ordinary seeds from `first` on, as `chaos sim` runs them, with a bug. Of `count` seeds it
-/// leaves out those that lack the last of the bug's features, without which it can't show.
+/// Returns the options of `count` seeds from `first` on, as `chaos sim` runs them, but with the bug `planted`. Omits
+/// the seeds that lack the last feature in `features_of`, because they can't expose the bug.
 fn ordinary_seeds(planted: Planted, first: u64, count: u64) -> impl Iterator<Item = Options> {
     let all = (first..first + count).map(move |seed| Options {
         planted,
@@ -300,13 +303,14 @@ fn ordinary_seeds(planted: Planted, first: u64, count: u64) -> impl Iterator<Ite
     all.filter(move |options| features_of(planted).last().is_none_or(|it| options.draw.has(*it)))
 }
 
-/// Returns the options of those `seeds` that can show a bug, made for that bug.
+/// Returns the options of `seeds`, tuned for the bug `planted`. Omits the seeds that can't expose it.
 fn aimed_seeds(planted: Planted, seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = Options> {
     let all = seeds.map(move |seed| options_of(planted, seed));
     all.filter(move |options| is_about(planted, options))
 }
 
-/// Runs at most `seeds_max` of `seeds`, which have a bug, until one fails.
+/// Runs up to `seeds_max` of `seeds`, each with its planted bug, until one fails. Then runs that seed without the bug,
+/// to confirm that the bug was the cause.
 fn hunt_one(seeds: impl Iterator<Item = Options>, seeds_max: u64) -> Found {
     let mut cpu = Duration::ZERO;
     let mut tried = 0;
@@ -339,8 +343,9 @@ fn hunt_one(seeds: impl Iterator<Item = Options>, seeds_max: u64) -> Found {
     }
 }
 
-/// The simulator has no backups or mirrors. Their own models find their bugs. So it never moves a disk identity either,
-/// whose bugs the unit tests of meta find. They also find those of a damaged Raft log.
+/// Iterates over the planted bugs that the simulator can find. It does not simulate backup data, mirrors, moves of a
+/// disk identity or a damaged Raft log. The models of backups and mirrors, and the unit tests of the metadata service,
+/// find those bugs.
 fn simulated() -> impl Iterator<Item = &'static Planted> {
     Planted::ALL
         .iter()

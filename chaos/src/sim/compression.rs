@@ -1,5 +1,6 @@
-//! Seeds in which nodes compress data of mixed kinds among the other faults (rules CP1 to CP9). The policy changes, the
-//! codec is slow or wrong, and the device that corrupts data also damages containers.
+//! Seeds in which nodes compress data of varying compressibility while the other faults occur (rules CP1 to CP9). The
+//! compression policy changes, and the codec is slow or wrong. If the seed has a disk that corrupts data, it also
+//! damages containers, the disk blocks that hold compressed data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +21,10 @@ use super::world::World;
 use crate::checker::history::Violation;
 use crate::checker::pattern::{CHECK_WORDS, SECTORS_PER_BLOCK, content_of};
 
-/// Mean time between two turns, each of which may change the policy and damage a container.
+/// Mean time between two calls of `compression_turn`, each of which may change the policy and damage a container.
 const TURN_INTERVAL: Duration = Duration::from_millis(250);
-/// Bytes at the start of a container that hold its header and often the first entries of its table.
+/// Number of bytes at the start of a container (a disk block with compressed data) that hold its header and often the
+/// first entries of its table. Some bit flips are aimed at them.
 const TABLE_BYTES: usize = 16;
 /// Virtual time in which each device must compact all volumes, once all faults have ended.
 const COMPACT_BOUND: Duration = Duration::from_secs(60);
@@ -34,9 +36,9 @@ type Counts = BTreeMap<&'static str, u64>;
 pub struct CompressionOptions {
     /// The seed, from which the codecs draw their delays and faults.
     pub seed: u64,
-    /// Time after which data is cold.
+    /// Time after its last write at which data counts as cold, and so may be compressed.
     pub cold_after: Duration,
-    /// Bytes per second for each device. With zero, nodes compress only on request.
+    /// Rate of background compression on each device, in bytes per second. With zero, nodes compress only on request.
     pub rate: u64,
     /// Mean time of a codec job.
     pub codec_delay: Duration,
@@ -70,10 +72,11 @@ impl Options {
 
 /// The simulator's state of compression.
 pub(super) struct Compression {
-    /// The policy of all nodes. It does not pass through the metadata servers.
+    /// The compression policy of all nodes. The simulator gives it to them directly, not through the metadata servers.
     pub(super) policy: Arc<CompressionPolicy>,
     rng: Rng,
-    /// What the simulator has done, and what the stores of ended processes had counted.
+    /// Counters for the report: the simulator's own actions, plus the compression counters of node processes that have
+    /// ended.
     counts: Counts,
 }
 
@@ -86,12 +89,12 @@ impl Compression {
         }
     }
 
-    /// Keeps the counts of a process that ends.
+    /// Adds the compression counters of a process that is ending to the totals, so that they are not lost.
     pub(super) fn keep_counts(&mut self, actor: &Actor) {
         add_counts(&mut self.counts, actor);
     }
 
-    /// Counts an event, and returns its number.
+    /// Increments the counter `name`, and returns its new value.
     fn count(&mut self, name: &'static str) -> u64 {
         let count = self.counts.entry(name).or_default();
         *count += 1;
@@ -126,7 +129,8 @@ impl World {
         if corrupts && !self.is_bad_disk_spared() && self.compression.rng.permille(500) {
             self.damage_container();
         }
-        // Heartbeats bring the policy too, but many runs of a node are over before the second one.
+        // Give the policy to the running nodes now. They also get it with each heartbeat, but many node processes are
+        // killed before their next one.
         for process in (0..self.options.nodes).map(Process::Node) {
             if self.host_of(process).is_some() && self.slots[&process].frozen == 0 {
                 self.run_actor(process, |actor, ctx| {
@@ -161,7 +165,8 @@ impl World {
         self.compression.policy = Arc::new(policy);
     }
 
-    /// Damages a container in use on the corrupting device. Only the blocks that no longer decode count as harmed.
+    /// Corrupts a random container (a disk block with compressed data) that is in use on the faulty disk. Only the
+    /// guest blocks that no longer decode are recorded as damaged.
     fn damage_container(&mut self) {
         let node = self.victim();
         let Some(host) = self.host_of(Process::Node(node)) else {
@@ -204,7 +209,7 @@ impl World {
         let counters = host.store().counters();
         let is_disk_faulty =
             self.disks[usize::from(node)].had_read_errors || (self.options.rot && node == self.victim());
-        // A repair copies the marker of a lost block to sound disks too.
+        // Do not count the markers of lost blocks as damage, because a repair copies them to healthy disks too.
         if counters.blocks_damaged > counters.loss_markers_found && !is_disk_faulty {
             let damage = Vec::from_iter(host.store().damage());
             let message = format!("{process} finds damage on a sound disk: {damage:?}");
@@ -217,7 +222,8 @@ impl World {
         Ok(())
     }
 
-    /// Compacts all volumes, so that the final comparisons read containers. Each device must finish that.
+    /// Requests the compaction of all volumes, so that the final comparison of replicas reads compressed data. Fails if
+    /// a device does not finish in time.
     pub(super) fn finish_compression(&mut self) -> Result<(), Violation> {
         if self.options.compression.is_none() {
             return Ok(());
@@ -247,7 +253,8 @@ impl World {
         })
     }
 
-    /// Checks that no container is leaked or has two owners. Seeds with snapshots have had this audit already.
+    /// Checks that no disk block with compressed data is leaked or allocated twice. Skips seeds with snapshots, in
+    /// which `end_snapshots` has done the same check.
     pub(super) fn check_compression(&mut self) -> Result<(), Violation> {
         if self.options.compression.is_none() || self.options.snapshots {
             return Ok(());
@@ -260,7 +267,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns the counts of the seed, without those that are zero.
+    /// Returns the seed's compression counters, without those that are zero.
     pub(super) fn compression_counts(&self) -> Counts {
         let mut counts = self.compression.counts.clone();
         for actor in self.slots.values().filter_map(|slot| slot.actor.as_ref()) {

@@ -1,6 +1,7 @@
 //! Checks that the simulator still reaches each coverage mark, and each permitted pair of a scenario and features.
 //!
-//! Ordinary seeds reach most of them. The rest get seeds of their own, so that the rare cases get the most runs.
+//! Ordinary seeds reach most of them. For each one that they miss, more seeds are selected or tuned, so that the rare
+//! cases get the most runs.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -18,7 +19,7 @@ use crate::batch::{Seeds, Tally, run_seeds};
 /// Maximum number of seeds that are run to reach one mark.
 const AIMED_SEEDS_MAX: u64 = 600;
 
-/// The marks and pairs that no run has reached, and the runs that have broken a promise.
+/// The result of a coverage measurement: the totals of all runs, and the coverage marks that no run has reached.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
     /// The results of all runs.
@@ -44,8 +45,8 @@ fn seeds_for(mark: Mark) -> Overrides {
     }
 }
 
-/// Runs `seeds`, then the cases of `disk_faults` in which a wait ends, and then seeds for all that is still missing.
-/// `progress` gets a line for each step.
+/// Measures coverage. Runs `seeds`, then the cases of `disk_faults` in which a wait for a device times out, and then
+/// more seeds for each pair of features and each mark that is still missing. `progress` gets a line for each step.
 pub fn measure(seeds: Seeds, mut progress: impl FnMut(String)) -> Coverage {
     let ordinary = Overrides::default();
     let mut totals: Totals = run_seeds(

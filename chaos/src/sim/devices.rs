@@ -29,25 +29,27 @@ use crate::checker::pattern::SECTORS_PER_BLOCK;
 
 /// An upper bound on the number of sessions in a seed.
 const SESSIONS_MAX: usize = 4096;
-/// The setting `dead-after`.
+/// The cluster setting `dead-after`: how long a guest must be silent before the metadata servers consider it dead.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// A guest that was never silent for this long must count as alive. The rest of `DEAD_AFTER` allows for late
-/// heartbeats.
+/// The metadata servers must consider a guest alive if it has never paused its writes for this long. The margin to
+/// `DEAD_AFTER` allows for late heartbeats.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
-/// A guest that has written within this time must keep its disk from a VM (D10). The rest of the 20 s is for reports
-/// that come late.
+/// A new VM must not take the disk of a guest that has never paused its writes for this long (rule D10). The cluster
+/// waits 20 s, and the margin allows for late reports.
 const VM_SILENCE_MIN: Duration = Duration::from_secs(5);
-/// Share of the new guests that are VMs to which rule D10 applies, per thousand.
+/// New guests that are VMs which may take a disk only from a dead guest (rule D10), per thousand.
 const VM_PERMILLE: u32 = 150;
-/// Maximum time for which a migration copies memory, and for which its source stays afterwards.
+/// Maximum duration of each of the two phases of a migration: the copying of memory, and the time for which the source
+/// stays open afterwards.
 const MIGRATION_STEP: Duration = Duration::from_millis(2500);
 
 /// State of a guest that is a block device. The guest is identified by its first session.
 struct Device {
-    /// The device's plug policy. It becomes `Resumed` once the kernel has the device.
+    /// The policy by which the device obtains its disk. It becomes `Resumed` once the device has begun to serve I/O.
     plug: PlugPolicy,
     is_forced: bool,
-    /// The first guest of its VM, if that VM can be migrated.
+    /// Identifies the device's VM across migrations, by the session of the VM's first guest. `None` if the VM is never
+    /// migrated.
     family: Option<usize>,
     /// The session from which the guest is migrated, if it is a target.
     source: Option<usize>,
@@ -69,17 +71,18 @@ struct Seen {
     incarnation: ClusterIncarnation,
     /// The last guest that had the disk.
     last: Option<usize>,
-    /// Time of that guest's last sign of life.
+    /// Time of the last completed write of the guest `last`, or of its grant if it has not written since.
     alive_at: Time,
     was_silent: bool,
-    /// The longest time without a sign of life in this turn.
+    /// The longest time without a completed write since the guest `last` was granted the disk.
     longest_silence: Duration,
 }
 
 pub(super) struct Devices {
     rng: Rng,
     forced_permille: u32,
-    /// Whether rival guests are started. Without rivals, a suspended device often gets its disk back.
+    /// Whether other guests are started that compete for the disks. Without them, a suspended device often gets its
+    /// disk back.
     has_rivals: bool,
     all: BTreeMap<usize, Device>,
     /// The last reported state of each block device, by session.
@@ -87,7 +90,8 @@ pub(super) struct Devices {
 
     /// The migrations in progress, by the session of their source.
     migrations: BTreeMap<usize, Migration>,
-    /// Operations that may have been done as probes.
+    /// The operations of migration targets that may have been served as probes: reads that leave the volume attached to
+    /// the source.
     probes: BTreeSet<OpNumber>,
     evicted: BTreeSet<VolumeId>,
     /// The newest state of the metadata servers that was checked: its incarnation and its log index.
@@ -149,7 +153,7 @@ impl Devices {
 fn owner_in(record: &Guests) -> Option<usize> {
     let owner = record.named()?;
     let described = owner.description.strip_prefix("guest-").and_then(|it| it.parse().ok());
-    // A recovery of the metadata keeps only the guest's name.
+    // A recovery of the metadata loses the guest's description and keeps only its name, so search for that name.
     described.or_else(|| (0..SESSIONS_MAX).find(|it| GuestName::of_id(&format!("guest-{it}")) == owner.name))
 }
 
@@ -187,7 +191,8 @@ impl World {
         *self.faulting.counts.entry(what).or_default() += 1;
     }
 
-    /// Makes most new guests block devices, while the faults last. The target of a vhost-user migration is never one.
+    /// Decides whether a new guest is a block device, as most are while the faults last. Tells the client if the guest
+    /// of `session` is one. The target of a vhost-user migration is never a block device.
     pub(super) fn plug(&mut self, session: usize) -> Result<(), Violation> {
         let devices = &mut self.devices;
         let named = &mut self.names.guests[session];
@@ -215,7 +220,8 @@ impl World {
         self.deliver(Process::Client(client), Input::Guest(request))
     }
 
-    /// Begins a live migration, if the session is a device of a running VM with a family.
+    /// Begins a live migration of the session `source`, if it is the block device of a running VM that can be migrated,
+    /// and another client is free.
     fn migrate_device(&mut self, source: usize) -> Result<(), Violation> {
         let family = self
             .device_of(source)
@@ -246,8 +252,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether `session` is a migration target whose VM does not run yet. Every third VM writes nothing while its
-    /// source stays.
+    /// Whether `session` is the target of a migration and may not write yet, because its VM still runs at the source.
+    /// Every third target also waits until some time after the source has closed.
     fn awaits_memory(&self, session: usize) -> bool {
         let guest = self.names.guests[session].first_session;
         self.devices.migrations.iter().any(|(source, it)| {
@@ -278,7 +284,8 @@ impl World {
         })
     }
 
-    /// Begins and ends migrations, starts rivals, and now and then does something to a device that meta knows.
+    /// Takes the platform's periodic random actions: begins and ends migrations, starts competing guests, and sometimes
+    /// evicts, suspends or reconnects a block device that owns a disk or is a migration target.
     pub(super) fn tend_devices(&mut self) -> Result<(), Violation> {
         if !self.options.devices {
             return Ok(());
@@ -344,7 +351,8 @@ impl World {
         self.later(span, Strike::Thaw(client));
     }
 
-    /// Ends the sessions that only follow a holder, because the final reads of a seed must not be probes.
+    /// Closes the migration targets that still read without having attached their volume. Such reads are checked less
+    /// strictly, so the final reads of a seed must not use these sessions.
     pub(super) fn end_followers(&mut self) {
         let following = self
             .devices
@@ -410,7 +418,8 @@ impl World {
     pub(super) fn probed(&mut self, session: usize, number: OpNumber, reply: &VolumeReply) -> Result<(), Violation> {
         self.count_device("follower-read");
         let source = self.device_of(session).and_then(|device| device.source);
-        // A rollback brings old data back. A probe may see it before its device hears of that.
+        // Skip the check after a rollback. A migration target reads without attaching the volume, so it may see the
+        // restored old data before it learns of the rollback.
         let is_checked = !self.users.has_rolled_back(self.history.op(number).volume);
         let bytes = if let VolumeReply::Read(bytes) = reply {
             &bytes[..]
@@ -425,14 +434,15 @@ impl World {
         )
     }
 
-    /// Records the completed operation `number` as a sign of life of the session's guest.
+    /// Records the completed operation `number` as evidence that the session's guest is alive, if it is a write.
     pub(super) fn device_lives(&mut self, session: usize, number: OpNumber) {
         let now = self.now();
         let op = self.history.op(number);
         let Some(seen) = self.devices.seen.get_mut(&op.volume) else {
             return;
         };
-        // The servers also give a guest up if they consider a write quorum lost, which a short `rebuild_after` allows.
+        // Record nothing if `rebuild_after` is short. The metadata servers may then consider a write quorum of devices
+        // lost, and rightly give up on a guest that is alive.
         if op.kind == OpKind::Write
             && self.options.rebuild_after > self.options.faulty
             && seen.last == Some(self.names.guests[session].first_session)
@@ -478,7 +488,8 @@ impl World {
             let mut seen = self.devices.seen.remove(&id).unwrap_or_default();
             seen.was_silent |= record.is_displaced || self.now() >= seen.alive_at + SILENCE_MIN;
             seen.longest_silence = seen.longest_silence.max(self.now().saturating_since(seen.alive_at));
-            // A recovery starts a new turn for the guest that it finds on the devices.
+            // A metadata recovery grants the disk anew to the guest that it finds on the devices. That is no take-over,
+            // so it is not checked as one.
             let is_recovered = std::mem::replace(&mut seen.incarnation, applied.0) != applied.0;
             if is_recovered {
                 seen.last = owner_in(&record);

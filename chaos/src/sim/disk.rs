@@ -33,9 +33,10 @@ pub struct DiskErrors {
 pub enum Lie {
     /// The disk writes nothing.
     Lost,
-    /// The disk writes this many blocks further on, unless the store has blocks of its own there.
+    /// The disk writes this many blocks beyond the requested address. The fault waits for another write if it would
+    /// overwrite the store's metadata there.
     Misdirected(u64),
-    /// The disk writes to this block instead.
+    /// The disk writes to this block instead of the requested one.
     Onto(DeviceBlock),
 }
 
@@ -45,12 +46,12 @@ pub struct Disk {
     pub device: MemoryDevice,
     /// Number of reads submitted so far.
     pub reads: u64,
-    /// The places to which containers were written. Some hold other blocks by now.
+    /// The addresses to which containers (blocks of compressed data) were ever written. Some hold other data by now.
     pub container_places: BTreeSet<DeviceBlock>,
     options: DiskOptions,
     rng: Rng,
     prng: Prng,
-    /// The time until which the disk transfers the blocks of earlier operations.
+    /// The time at which the disk will have transferred the data of all operations submitted so far.
     busy_until: Time,
     slow: u32,
     stuck: u32,
@@ -63,22 +64,24 @@ pub struct Disk {
     errors: DiskErrors,
     /// The places of recent writes, the oldest first.
     pub written: VecDeque<DeviceBlock>,
-    /// The fault that awaits the next write: of the store's own blocks if the flag is set, and otherwise of a guest's.
+    /// The fault to inject into the next matching write. The flag selects a write of the store's metadata (true) or of
+    /// guest data (false).
     lie: Option<(Lie, bool)>,
-    /// The place whose content the next read returns: of the store's own blocks if the flag is set, and otherwise of a
-    /// guest's.
+    /// The wrong address from which the next matching read gets its data. The flag selects a read of the store's
+    /// metadata (true) or of guest data (false).
     misdirected_read: Option<(DeviceBlock, bool)>,
     /// The wrong content that the next read of each of these blocks returns, unless it is written first.
     misread_blocks: BTreeMap<DeviceBlock, [u8; BLOCK_BYTES]>,
     /// Blocks that can't be read until they are written again.
     bad_blocks: BTreeSet<DeviceBlock>,
-    /// Whether a fault may have hit the store's own blocks.
+    /// Whether a fault may have hit the store's metadata, as opposed to guest data.
     lied: bool,
     /// Whether the disk has dropped all or part of a write that it had reported as complete.
     pub has_lost_write: bool,
     /// Whether a fault may have destroyed commits on this disk, or on a disk that it has replaced.
     pub may_have_lost_commits: bool,
-    /// Whether the store has refused the disk, or has given up on it.
+    /// Whether the store has refused to open the disk, or has failed while opening it. The operator then replaces the
+    /// disk.
     pub is_unusable: bool,
     /// Time of the disk's last return to an earlier state.
     pub reverted_at: Option<Time>,
@@ -86,7 +89,7 @@ pub struct Disk {
     pub had_read_errors: bool,
     /// The blocks of guests that faults have damaged or lost.
     pub harmed: Vec<Content>,
-    /// The last commit that its store has made durable, as far as the store knows.
+    /// The last commit that the store on this disk believes to be durable.
     pub durable_commit: CommitSeq,
     /// Whether an operation has failed during the current run of the node.
     hurt: bool,
@@ -157,7 +160,8 @@ impl Disk {
             for (place, block) in blocks {
                 self.bad_blocks.remove(&DeviceBlock(place));
                 self.misread_blocks.remove(&DeviceBlock(place));
-                // Blocks that are zeroed ahead are not recorded, because they would displace all others.
+                // Do not record blocks that start with a sector of zeroes. The store writes many of them ahead of its
+                // allocator, and they would push all others out of the list.
                 if block[..SECTOR_BYTES] != [0; SECTOR_BYTES] {
                     self.written.push_back(DeviceBlock(place));
                 }
@@ -169,7 +173,8 @@ impl Disk {
         (token, self.rng.spread(mean))
     }
 
-    /// Completes an operation whose latency has passed. Returns `None` if the disk is stuck, or keeps this one back.
+    /// Completes an operation whose latency has passed. Returns `None` if the operation must wait, because the disk is
+    /// stuck or `hold_in_flight` has delayed it.
     pub fn complete(&mut self, token: DiskToken) -> Option<DiskCompletion> {
         if self.kept_back.contains(&token) {
             self.overdue.push(token);
@@ -223,7 +228,8 @@ impl Disk {
         done
     }
 
-    /// Records that a fault hits the block `at`.
+    /// Records that a fault hits the block `at`, so that the checkers know which guest data or store metadata may be
+    /// damaged.
     fn note_harm(&mut self, at: DeviceBlock) {
         match content_of(self.device.peek(at)) {
             Some(content) => self.harmed.push(content),
@@ -268,12 +274,13 @@ impl Disk {
         self.bad_blocks.insert(at);
     }
 
-    /// Makes the next read of a guest's block, or of one of the store's, return the content at `from`.
+    /// Makes the next read of the store's metadata (if `of_store`) or of guest data (otherwise) return the content at
+    /// `from`.
     pub fn misdirect_read(&mut self, from: DeviceBlock, of_store: bool) {
         self.misdirected_read = Some((from, of_store));
     }
 
-    /// Applies `lie` to the next write of the store's own blocks if `of_store`, and otherwise of a guest's.
+    /// Applies `lie` to the next write of the store's metadata (if `of_store`) or of guest data (otherwise).
     pub fn lie(&mut self, lie: Lie, of_store: bool) {
         self.lie = Some((lie, of_store));
     }
@@ -287,12 +294,12 @@ impl Disk {
         image
     }
 
-    /// Withdraws the faults that wait for the next write or read.
+    /// Cancels the faults that `lie` and `misdirect_read` have prepared for the next write or read.
     pub fn disarm(&mut self) {
         (self.lie, self.misdirected_read) = (None, None);
     }
 
-    /// Replaces its content with the earlier `image`. No process may use the disk.
+    /// Replaces the disk's content with the earlier `image`. The disk's node must not be running.
     pub fn revert(&mut self, now: Time, image: MemoryDevice) {
         self.device = image;
         (self.reverted_at, self.may_have_lost_commits) = (Some(now), true);
@@ -301,7 +308,7 @@ impl Disk {
         self.written.retain(|at| at.0 < end);
     }
 
-    /// Forgets the faults of the device that a new one replaces.
+    /// Clears the disk's lasting faults, when a new device takes its place.
     pub fn forget_faults(&mut self) {
         (self.lied, self.has_lost_write, self.is_unusable) = (false, false, false);
         self.durable_commit = CommitSeq(0);
@@ -309,8 +316,8 @@ impl Disk {
         self.misread_blocks.clear();
     }
 
-    /// Whether a fault has hit the store's own blocks. Its store may then refuse it, or
-    /// miss the end of its log.
+    /// Whether a fault may have hit the store's metadata. The store may then refuse to open the disk, or miss the end
+    /// of its log.
     pub fn has_lied(&self) -> bool {
         self.lied
     }
@@ -355,7 +362,7 @@ impl Disk {
             }
         };
         self.lie = None;
-        // A write with data may have its log record beside it.
+        // A write of guest data may also carry the store's log record, so the fault may hit metadata too.
         let has_record = blocks.iter().any(|block| content_of(block).is_none());
         if of_store || has_record || matches!(lie, Lie::Onto(_)) {
             (self.lied, self.has_lost_write, self.may_have_lost_commits) = (true, true, true);
@@ -376,7 +383,8 @@ impl Disk {
         self.rng.permille(odds)
     }
 
-    /// Whether a store goes on if this operation fails: it is a read or a discard, or writes a copy of the superblock.
+    /// Whether the store can keep running if this operation fails. That is so for a read, a discard, and a write of one
+    /// copy of the superblock.
     pub fn may_fail(&self, token: DiskToken) -> bool {
         match self.device.in_flight().find(|op| op.token() == token) {
             Some(DiskOp::Read { .. } | DiskOp::Discard { .. }) => true,
@@ -385,7 +393,8 @@ impl Disk {
         }
     }
 
-    /// Returns the number of blocks that the store on the disk uses, which is less than the disk has during a growth.
+    /// Returns the size of the store in blocks, according to its superblocks. It is less than the size of the disk
+    /// until the store has followed a growth.
     pub fn store_blocks(&self) -> u64 {
         let copies = [0, 1].map(|place| Superblock::decode(self.device.peek(DeviceBlock(place))));
         let sizes = copies.iter().flatten().map(|copy| copy.identity.blocks);

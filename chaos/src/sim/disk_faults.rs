@@ -1,4 +1,4 @@
-//! An enumeration of single faults of one disk around a power cut, on production's code (guarantee 8).
+//! Tests guarantee 8 on the production code by enumerating the single faults of one disk around a power cut.
 //!
 //! In each [`Case`], a guest writes to a volume with the replicas a, b and c. The power fails just after its last write
 //! is acknowledged, and a fault hits the disk of a. The three nodes then return one by one, and the guest reads all
@@ -29,17 +29,17 @@ use crate::checker::pattern::content_of;
 
 /// The guest uses the blocks below this number. Its last write goes to the last one.
 const BLOCKS: u64 = 4;
-/// Writes before the faults begin: enough for several checkpoints.
+/// Number of writes before the faults begin. It is enough for several checkpoints of the store.
 const EARLIER_WRITES: u64 = 60;
 const REBUILD_AFTER: Duration = Duration::from_secs(45);
-/// Time between the returns of two nodes: enough to eject a missing one.
+/// Time between the returns of two nodes. It is long enough for the holder to eject a node that is still missing.
 const RETURN_GAP: Duration = Duration::from_secs(15);
-/// Time after which meta has stored a device's commit count.
+/// Time within which the metadata servers record a device's current commit number.
 const REPORT_INTERVAL: Duration = Duration::from_secs(35);
 /// Time within which each step that does not wait for a device must end.
 const STEP_BOUND: Duration = Duration::from_secs(120);
 
-/// The blocks of a's disk that a fault hits.
+/// The kind of blocks that a fault hits on the faulty disk, which holds replica a.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     /// The guest's data, except that of the last commit.
@@ -48,7 +48,7 @@ pub enum Target {
     LastCommitData,
     /// The log record of the last commit.
     LastCommitRecord,
-    /// The log record before that.
+    /// The log record of the commit before the last one.
     OlderLog,
     /// All pages of the index and of the free-space map.
     Index,
@@ -60,14 +60,14 @@ pub enum Target {
     Superblock,
 }
 
-/// A fault of some blocks.
+/// The way in which the targeted blocks of the faulty disk are damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockFault {
     /// One bit has flipped.
     BitFlip,
     /// The last write of the block was lost.
     LostWrite,
-    /// The last write of its first sector was lost.
+    /// The last write of the block's first sector was lost.
     StaleSector,
     /// A write for another place has landed on the block.
     MisdirectedWrite,
@@ -77,27 +77,29 @@ pub enum BlockFault {
     BadSector,
 }
 
-/// The fault of a's disk.
+/// The fault that hits the disk of replica a.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// A fault of some blocks.
+    /// The blocks of one kind are damaged in one way.
     Blocks(Target, BlockFault),
     /// The disk returns to its state before the last few writes.
     Reverted(Witness),
 }
 
-/// The record that remains of the writes which a reverted disk has lost.
+/// The evidence from which the cluster can detect that a reverted disk has lost writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Witness {
-    /// The power fails so much later that meta has stored the commit count of these writes.
+    /// The metadata servers have recorded a commit number that includes the lost writes, because the power fails long
+    /// after them.
     Meta,
-    /// The node of b keeps its power, and so its watermark. It is frozen until it returns.
+    /// The node of replica b is frozen instead of losing power, so it remembers its watermark: the version up to which
+    /// all members had all writes.
     Watermark,
-    /// Nothing keeps a record of these writes.
+    /// No evidence of the lost writes remains.
     Nobody,
 }
 
-/// The state of c during the last few writes.
+/// The state of the third replica, c, during the last few writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ThirdReplica {
     /// Replica c receives the writes.
@@ -111,11 +113,11 @@ pub enum ThirdReplica {
 /// One combination of the enumeration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Case {
-    /// The fault of a's disk.
+    /// The fault that hits the disk of replica a.
     pub fault: Fault,
-    /// The state of c.
+    /// The state of replica c during the last few writes.
     pub third: ThirdReplica,
-    /// The order in which a, b and c return, as their positions 0, 1 and 2.
+    /// The order in which the nodes return after the power cut. 0, 1 and 2 stand for the replicas a, b and c.
     pub order: [usize; 3],
     /// Whether the last node returns only after `rebuild-after`.
     pub is_last_overdue: bool,
@@ -161,12 +163,14 @@ impl Case {
         cases
     }
 
-    /// Whether b keeps a watermark that covers some of the last writes. A member that lags holds the watermark back.
+    /// Whether replica b keeps a watermark that covers some of the last writes, and so can prove that replica a had
+    /// them. This needs replica c to be ejected, because a lagging member keeps the watermark from advancing.
     fn has_watermark(&self) -> bool {
         self.fault == Fault::Reverted(Witness::Watermark) && self.third == ThirdReplica::Ejected
     }
 
-    /// Whether b, the only sound device with the last writes, returns after the others have had time to go on.
+    /// Whether replica b is the only intact one with the last writes and returns last, so that the other two may have
+    /// resumed service without those writes.
     fn is_good_copy_late(&self) -> bool {
         self.third != ThirdReplica::InSync && self.order[2] == 1
     }
@@ -188,13 +192,15 @@ pub enum Verdict {
     Right,
     /// Reads have waited for the last node, and were right.
     RightAfterWait,
-    /// Reads have failed after the wait for b had timed out. They were right once b had returned.
+    /// Reads failed after the wait for replica b had timed out, and were correct once b had returned.
     ErrorAfterTimeout,
-    /// The last write was discarded after the wait for b had timed out. The node of b has saved it.
+    /// The last write was discarded after the wait for replica b had timed out. The node of b saved the write for the
+    /// operator when it returned.
     DiscardedAndSaved,
-    /// The disk has lost its last commits without a trace. The replica of b has proved that, and was kept.
+    /// The faulty disk lost its last commits undetectably. When replica b returned, it revealed the loss and was kept
+    /// for the operator.
     UnnoticedLossReported,
-    /// The disk has lost its last commits without a trace, and no watermark of b covered them.
+    /// The faulty disk lost its last commits undetectably, and replica b had no watermark that could reveal the loss.
     UnnoticedLoss,
 }
 
@@ -228,7 +234,8 @@ pub struct Outcome {
 pub struct Totals {
     /// The number of cases with each verdict.
     pub verdicts: BTreeMap<Verdict, u64>,
-    /// The cases in which a's store has refused its disk, so that the operator has replaced it.
+    /// Number of cases in which the operator replaced the faulty disk, for example because its store refused to open
+    /// it.
     pub disks_replaced: u64,
     /// The cases that have broken the guarantee.
     pub failed: Vec<Outcome>,
@@ -297,7 +304,8 @@ impl World {
             Err(_) if is_unnoticed && needed_operator => Ok(Verdict::UnnoticedLossReported),
             Err(_) if is_unnoticed && !case.has_watermark() => Ok(Verdict::UnnoticedLoss),
             Err(violation) => Err(violation),
-            // The node reports the writes that it has saved, even if it has also repaired the others with them.
+            // An operator is expected in one case without a loss: a node that returns after a timeout reports the
+            // writes that it has saved, even if it has also repaired the other replicas with them.
             Ok(_) if needed_operator && !(has_timed_out && is_saved) => {
                 Err(self.broken("no operator is needed without a loss", case.to_string()))
             }
@@ -328,12 +336,13 @@ impl World {
         self.slots.get_mut(&Process::Node(c)).expect("it has run").frozen +=
             u32::from(case.third == ThirdReplica::Lagging);
         (0..BLOCKS).try_for_each(|block| self.write_block(session, block))?;
-        // All running members finish the write, and none has yet confirmed it with a further commit.
+        // Wait long enough for all running members to store the last write, but not so long that a later commit
+        // confirms it.
         self.pass(self.options.network.delay * 4)?;
         let is_idle = |world: &mut World| world.disks[usize::from(a)].device.in_flight().next().is_none();
         self.await_step("a commits the last write", is_idle)?;
         if case.fault == Fault::Reverted(Witness::Meta) {
-            // Without a holder, c stays as it is.
+            // Kill the client, so that no holder ejects replica c during the wait.
             self.kill(Process::Client(0), true);
             self.pass(REPORT_INTERVAL)?;
         }
@@ -401,7 +410,7 @@ impl World {
     fn hit_blocks(&mut self, node: u8, target: Target, kind: BlockFault) {
         let places = self.places_of(node, target);
         assert!(!places.is_empty(), "the disk has no block of {target:?}");
-        // The wrong content is of the same sort, so that it looks valid.
+        // Misdirected reads and writes use a block of a similar kind, so that the wrong content looks valid.
         let other = match target {
             Target::Data => Target::LastCommitData,
             Target::LastCommitData => Target::Data,

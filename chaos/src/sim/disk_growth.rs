@@ -27,7 +27,7 @@ impl World {
         }
         let options = &self.options;
         let mut rng = Rng::stream(options.seed, "disk-growth");
-        // Seeds about losses and recoveries decide themselves when a node may be down.
+        // Add no power cut in seeds that lose devices or metadata, because those control when a node may be down.
         let may_cut =
             options.faults.weights[FaultKind::PowerNode as usize] > 0 && !options.loss && options.recoveries == 0;
         let duration = (options.disk.latency + options.disk.flush_latency) * 4;

@@ -20,8 +20,8 @@ use crate::checker::history::Violation;
 
 /// Virtual time in which replicas must be equal after everything has healed.
 const CONVERGE_BOUND: Duration = Duration::from_secs(120);
-/// Replaces `CONVERGE_BOUND` if no client holds the volumes. A dead holder is given a minute, and a repair worker that
-/// has started too early may have to pause.
+/// Replaces `CONVERGE_BOUND` if no client holds the volumes. It is longer because the leader waits a minute for a dead
+/// holder, and a repair worker that has started too early may have to pause before it retries.
 const CONVERGE_UNHELD_BOUND: Duration = Duration::from_secs(420);
 /// Virtual time in which all replicas must be placed correctly. The leader separates two replicas once all nodes
 /// involved have been up for a minute. It checks every ten seconds and allows two moves at a time, so nine groups take
@@ -158,7 +158,7 @@ impl World {
             if missing.is_some() {
                 return Ok(missing);
             }
-            // A device creates its replica when the volume is first attached.
+            // Compare only volumes that were ever attached, because devices create their replicas at the first attach.
             if state.volumes()[&id.volume].generation != Generation::NONE {
                 groups.push((*id, there));
             }
@@ -191,12 +191,12 @@ impl World {
         self.setup.rack(node).unwrap_or(node)
     }
 
-    /// Whether `node` is present and not draining.
+    /// Whether `node` may hold replicas: it is part of the cluster, is not lost or kept offline, and is not draining.
     pub(super) fn may_hold(&self, state: &State, node: u8) -> bool {
         !self.losses.holds(Process::Node(node)) && !self.is_draining(state, node)
     }
 
-    /// Counts the failure domains with a node that has a replica of the group (is in `there`), or may get one.
+    /// Counts the failure domains in which a group can have a replica. `there` lists the nodes that have one already.
     pub(super) fn places(&self, state: &State, there: &[u8]) -> usize {
         // A device that has lost writes keeps its replicas, and gets no new ones.
         let is_sound = |node: u8| {
@@ -268,7 +268,8 @@ impl World {
                         let disk = &self.disks[usize::from(node)];
                         let opened = self.setup.inspect(node, disk);
                         if opened.is_err() && disk.has_lied() {
-                            // The faulty disk may have lost a part of its log.
+                            // Skip the faulty disk if it can't be opened, because a fault may have destroyed a part of
+                            // its log.
                             continue;
                         }
                         let opened = opened.map_err(|words| {
@@ -303,7 +304,8 @@ impl World {
         Ok(None)
     }
 
-    /// Whether a fault may have hit the index of `group` on `node`, and neither a request nor a scrub has met it yet.
+    /// Whether a fault may have damaged the index of `group` on `node` without the store knowing, because nothing has
+    /// read the damaged page yet. Always false in seeds with scrub, which must find such damage.
     fn has_latent_index_damage(&self, node: u8, group: GroupId) -> bool {
         let host = self.host_of(Process::Node(node));
         let is_unknown = host.is_some_and(|host| !host.store().is_index_lost(group));

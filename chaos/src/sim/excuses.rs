@@ -1,5 +1,5 @@
-//! The table of outcomes that a checker accepts although they look like a violation. Each excuse is limited to some
-//! blocks and some time, and is counted.
+//! The table of *excuses*: outcomes that look like a violation, but that a checker accepts for a stated reason. Each
+//! excuse is limited to certain blocks and a certain period, and each use is counted.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use super::swarm::Reason;
 pub struct Excuse {
     /// The name of its counter.
     pub name: &'static str,
-    /// The outcome that is accepted, and its blocks.
+    /// A description of the accepted outcome, and of the blocks to which it may apply.
     pub what: &'static str,
     /// The period during which the outcome is accepted.
     pub when: &'static str,
@@ -178,7 +178,8 @@ excuses! {
 /// The excuses that one seed has used.
 #[derive(Default)]
 pub(super) struct Excused {
-    /// Checkers only look at the world, so they count through a shared reference.
+    /// How often each excuse was used. It is a `RefCell` because most checkers have only a shared reference to the
+    /// world.
     counts: RefCell<BTreeMap<&'static str, u64>>,
     /// The blocks of the operations that have failed with `Damaged`, and were excused.
     pub(super) damaged: Vec<(VolumeId, Range<u64>)>,

@@ -18,7 +18,7 @@ use super::split::Play;
 use super::world::{Event, GROWN_BLOCKS, SessionPhase, World};
 use crate::checker::history::Violation;
 
-/// Share of the seeds with full devices in which all devices fill at once, so that guests wait or get `ENOSPC`.
+/// Seeds with full devices in which all devices fill at once, per thousand. Guests then wait or get `ENOSPC`.
 const ALL_FULL_PERMILLE: u32 = 500;
 /// Interval at which the simulator starts a guest for each unused volume.
 const KEEP_INTERVAL: Duration = Duration::from_millis(150);
@@ -26,7 +26,7 @@ const KEEP_INTERVAL: Duration = Duration::from_millis(150);
 /// Time for which a node is down when its device becomes full, or gets room again.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
 
-/// A volume with more regions than this does not grow any more.
+/// A volume is not grown if guests use more block ranges (regions) of it than this. Each growth adds ranges.
 const GROWN_REGIONS_MAX: usize = 7;
 
 /// A scheduled event that starts or ends a fault.
@@ -49,7 +49,7 @@ pub(super) enum Strike {
     Unslow(Process),
     UnslowDisk(u8),
     Unstick(u8),
-    /// The errors of this node's disk end. If the node has given the device up, it is restarted.
+    /// The I/O errors of this node's disk end. If the node has marked its device as failed, it is restarted.
     Mend(u8),
     /// A device has room again.
     Free(u8),
@@ -57,30 +57,31 @@ pub(super) enum Strike {
     Return(u8),
     /// The drain of a node ends.
     Undrain(NodeId),
-    /// Lose the device of `node` as soon as a member is being ejected. `looks` is the number of polls that are left.
+    /// Inject the loss `kind` on `node` as soon as a group is changing its members, as during an ejection. `looks` is
+    /// the number of polls that are left.
     Race {
         kind: FaultKind,
         node: u8,
         looks: u32,
     },
-    /// Continue the scripted scenario about split holders.
+    /// Continue the current scripted fault sequence (see `split`).
     Play,
     /// The disk of a node gains blocks.
     GrowDisk {
         node: u8,
         blocks: u64,
     },
-    /// The next turn of a seed with compression.
+    /// Possibly change the compression policy, or damage compressed data.
     Compression,
-    /// A host is cloned.
+    /// A node's host is cloned, and the copy (the twin) starts.
     Twin,
-    /// The operator installs another program for a process.
+    /// The operator takes the next step of a rolling upgrade.
     Upgrade,
     /// The operator changes the number of replicas of a volume.
     ChangeReplicas,
-    /// A device is lost shortly after such a request, if each group can bear that.
+    /// A device is lost shortly after a request to change the number of replicas, if every group can survive the loss.
     LoseDuringChange,
-    /// The operator looks at the faulty disk.
+    /// The operator checks the faulty disk, and replaces it if necessary.
     TendBadDisk,
     /// The next step of an outage.
     Outage(super::outage::Step),
@@ -95,7 +96,7 @@ pub(super) struct Faulting {
     weights: [u32; FaultKind::COUNT],
     interval: Duration,
     span: Duration,
-    /// The play about split holders that is under way.
+    /// The scripted fault sequence (see `split`) that is in progress, if any.
     pub(super) play: Option<Play>,
     /// Number of faults and other counted events, by name.
     pub(super) counts: BTreeMap<&'static str, u64>,
@@ -141,7 +142,7 @@ impl World {
         self.trace.event(now, &[50], format_args!("everything heals"));
         self.net.heal(now);
         self.collect_network();
-        // One device may stay full: the others have all that guests need.
+        // Leave one device full, to test that guests can work with the replicas on the other devices.
         let full = self.setup.full_nodes();
         full.into_iter().skip(1).for_each(|node| self.fill(node, false));
         for node in 0..self.options.nodes {
@@ -481,7 +482,8 @@ impl World {
         self.later(span, Strike::Unblock(ways));
     }
 
-    /// Cuts one direction between a node and a client, a repair worker or another node, for as long as faults last.
+    /// Cuts one direction between a node and a client, a repair worker or another node. The cut lasts until the phase
+    /// with faults ends.
     fn cut_data_path(&mut self) {
         let rng = &mut self.faulting.rng;
         let node = rng.index(self.options.nodes.into()) as u8;
@@ -495,7 +497,8 @@ impl World {
         ));
         let now = self.now();
         self.net.block(now, from, to, true);
-        // Seeds about recovery wait for guests and nodes before everything heals, so their faults must end.
+        // Seeds with a metadata recovery wait for guests and nodes during the phase with faults. There the cut must end
+        // by itself, or that wait could last forever.
         if self.options.recoveries > 0 {
             self.later(self.options.faulty, Strike::Unblock(vec![(from, to)]));
         }
@@ -629,8 +632,8 @@ impl World {
         self.jump(process, span)
     }
 
-    /// Makes reads or writes of one disk fail for a while. Does nothing with the model of a store, or if a disk fails
-    /// already.
+    /// Makes reads or writes of one disk fail for a while. Does nothing if nodes use the model store, or if a disk is
+    /// failing already.
     fn device_errors(&mut self, of_reads: bool) {
         let hurt = |disk: &super::disk::Disk| disk.is_hurt() || disk.has_errors();
         if self.options.model_store || self.disks.iter().any(hurt) {
@@ -683,7 +686,7 @@ impl World {
         }
     }
 
-    /// Kills `node` if it has given its device up, as an operator would. Returns whether it was killed.
+    /// Kills `node` if it has marked its device as failed, as an operator would. Returns whether it was killed.
     fn end_of_failed(&mut self, node: u8) -> bool {
         let process = Process::Node(node);
         let slot = self.slots.get(&process).and_then(|slot| slot.actor.as_ref());

@@ -14,10 +14,10 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, fill_scrambled};
 /// Maximum number of operations in flight on one block. The time to check a history is exponential in it.
 const OVERLAP_MAX: u32 = 4;
 
-/// Share of the partial writes that begin a run of consecutive ones, which the client may combine.
+/// Partial-block writes that begin a series of adjacent writes, per thousand. The client may combine such writes.
 const RUN_PERMILLE: u32 = 100;
 
-/// Maximum length of a scan in blocks. A longer scan of a large region would meet few writes.
+/// Maximum length of a sequential scan in blocks. A longer scan would seldom read blocks that are being written.
 const SCAN_BLOCKS_MAX: u64 = 64;
 
 /// One operation that a simulated guest is about to submit.
@@ -117,9 +117,9 @@ pub struct Guest {
     busy: BTreeMap<u64, u32>,
     /// The workload that replaces the usual one during a play.
     pub aim: Option<Aim>,
-    /// The blocks that its scan has yet to read.
+    /// The blocks that the guest's current sequential scan has yet to read.
     scan: std::ops::Range<u64>,
-    /// The sectors that its run of consecutive partial writes has yet to write.
+    /// The sectors that the guest's current series of adjacent partial writes has yet to write.
     run: std::ops::Range<u64>,
     next_op: u64,
     rng: Rng,
@@ -153,7 +153,7 @@ impl Guest {
         None
     }
 
-    /// Returns the next write of the run, which begins where the previous one ended.
+    /// Returns the next write of the current series of adjacent writes. It begins where the previous one ended.
     fn continue_run(&mut self) -> Plan {
         let sector = self.run.start;
         let sectors = self.rng.within(1, (self.run.end - sector).div_ceil(2));
@@ -248,7 +248,8 @@ impl Guest {
 
     fn count(&mut self, plan: &Plan, begin: bool) {
         let blocks = plan.blocks();
-        // Very long discards are not counted, because they would fill the map. They overlap other operations by chance.
+        // Very long discards are not counted, because they would add too many entries to `busy`. So they may exceed
+        // `OVERLAP_MAX`.
         if plan.kind == OpKind::Other || blocks.end - blocks.start > 1024 {
             return;
         }

@@ -1,8 +1,9 @@
 //! Checks that no guest is harmed while the cluster counts as healthy (promise 9, rules E1 and E2).
 //!
-//! A guest is *harmed* if it has received an error that counts, or still waits after 5 s, and not for its own limit.
-//! Once its client and one leader have then been up and connected for 15 s, the leader's health must name the volume.
-//! The checker observes the guests' requests and responses, and uses none of the product's reports.
+//! A guest is *harmed* if it has received an error that the cluster must report, or if a request has waited for 5 s for
+//! a reason other than the volume's rate limit. Once the guest's client and one leader have then been up and connected
+//! for 15 s, the leader's health status must name the volume. The checker finds harmed guests by observing their
+//! requests and responses, and does not rely on the product's reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,14 +28,16 @@ use crate::checker::history::Violation;
 const PROMISE: &str = "health names the volume of a guest that waits or has got an error";
 /// Age at which a pending request counts as blocked.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
-/// Time for which the client and the leader must be up and connected before the promise applies.
+/// Time for which a harmed guest's client and the leader must be up and connected before the health status must name
+/// the volume.
 const CONNECTED_FOR: Duration = Duration::from_secs(15);
-/// Time for which a volume that was named may be missing again. A jump of the leader's clock expires all reports.
+/// Time for which the health status may omit a volume that it has named before. Such gaps occur because a jump of the
+/// leader's clock expires all reports.
 const GAP_MAX: Duration = Duration::from_secs(2);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Share of the seeds with a harmed guest in which the faults last until the promise applies.
+/// Seeds with a harmed guest whose faults are prolonged until the health status must name the volume, per thousand.
 const PROLONGED_PERMILLE: u32 = 500;
-/// Age of a pending request that suggests that a fault blocks it.
+/// Age of a pending request from which `prolong_faults` assumes that a fault blocks it.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
 /// The checker's knowledge about guests, and about the connections between their clients and the leader.
@@ -51,9 +54,10 @@ pub(super) struct GuestHealth {
     incarnation: ClusterIncarnation,
     /// The clients that are up and connected to that leader, each with the time since which they have been.
     connected: BTreeMap<u8, Time>,
-    /// The last time at which each problem code has named a volume.
+    /// The last time at which the health status named each volume under each problem code.
     named: BTreeMap<(&'static str, VolumeId), Time>,
-    /// The cases to which the promise has applied, by code, volume and start. Each is counted once.
+    /// The harmed guests for which the health status was checked, by problem code, volume and start of the harm. The
+    /// set ensures that each is counted once.
     applied: BTreeSet<(&'static str, VolumeId, Time)>,
 }
 
@@ -72,11 +76,12 @@ struct Failure {
     /// The session of a guest that has a name. Only such guests can be restarted.
     session: Option<usize>,
     at: Time,
-    /// Whether the leader has committed the error, so that it must outlast the client.
+    /// Whether the error is recorded in the replicated metadata. It must then be reported even after the client has
+    /// died.
     is_committed: bool,
 }
 
-/// A guest that health must name from the time `due` on.
+/// A harmed guest. From the time `due` on, the health status must name its volume under `code`.
 struct Case {
     code: ProblemCode,
     client: u8,
@@ -154,11 +159,13 @@ impl World {
             .filter(|_| self.options.names);
         let counts = match error {
             VolumeError::Damaged | VolumeError::NoSpace => true,
-            // Without a rival or an operator, only the cluster itself can have taken the volume from the guest.
+            // Being fenced counts only for a named guest in a seed without recoveries. Unless another guest or an
+            // operator took the volume, which is checked separately, the cluster itself caused that error.
             VolumeError::Fenced => session.is_some() && self.options.recoveries == 0,
             _ => false,
         };
-        // The start of any named guest ends the errors of a snapshot's readers.
+        // The leader may clear the error when another named guest starts on the volume. For the reader of a snapshot,
+        // which has no session, the start of any named guest does that.
         let may_be_replaced = self.options.names && session.is_none_or(|session| self.has_contender(session));
         if is_first && counts && !may_be_replaced && self.follows_newest_servers(client) {
             self.guest_health.errors.push(Failure {
@@ -196,7 +203,7 @@ impl World {
         leaders.next().filter(|_| leaders.next().is_none())
     }
 
-    /// Checks the promise, if a sample is due.
+    /// Periodically checks that the leader's health status names the volume of each harmed guest.
     pub(super) fn check_guest_health(&mut self) -> Result<(), Violation> {
         let now = self.now();
         if now < self.guest_health.next_sample {
@@ -264,7 +271,7 @@ impl World {
             return;
         };
         if std::mem::replace(&mut watch.incarnation, incarnation) != incarnation {
-            // The errors were lost with the metadata.
+            // A recovery has replaced the metadata, and the recorded guest errors were lost with it.
             watch.errors.clear();
             watch.connected.clear();
         }
@@ -299,7 +306,7 @@ impl World {
         self.guest_health.errors = errors;
     }
 
-    /// Returns the harmed guests of the volumes that `state` can name.
+    /// Returns the harmed guests, except those whose volume is unknown to `state` and so can't be reported.
     fn cases(&self, state: &State) -> Vec<Case> {
         let watch = &self.guest_health;
         let connected = |client: u8| watch.connected.get(&client).copied();
@@ -307,7 +314,7 @@ impl World {
             let served = state.volumes().get(&disk.volume);
             let volume = served.or_else(|| state.discovered().get(&disk.volume)?.record.as_ref())?;
             let oldest = *disk.pending.values().min()?;
-            // A request may wait for the volume's limit for as long as others complete.
+            // On a volume with a rate limit, a request does not count as blocked as long as other requests complete.
             let is_limited = volume.qos.effective().rates != Default::default();
             let since = if is_limited {
                 oldest.max(disk.last_reply)
@@ -342,11 +349,11 @@ impl World {
         waits.chain(errors).collect()
     }
 
-    /// Lets the faults of the data path last until the promise applies, in some of the seeds in which they harm a
-    /// guest. Otherwise they would nearly always end first.
+    /// In some of the seeds with a harmed guest, prolongs the faults of the data path until the health status must name
+    /// the volume. Otherwise the faults would nearly always end before that check applies.
     pub(super) fn prolong_faults(&mut self) -> Result<(), Violation> {
         let options = &self.options;
-        // These seeds bound the duration of faults, or judge the cluster by it.
+        // Do not prolong the faults of these seeds, because their own checks depend on how long faults last.
         let is_bounded =
             options.single_fault || options.loss || options.size || options.schedules || options.recoveries > 0;
         let now = self.now();
@@ -383,7 +390,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets time pass until the promise has applied to the errors that remain at the end of a seed.
+    /// Runs the simulation until the health status has been checked for the guest errors that remain at the end of a
+    /// seed.
     pub(super) fn await_error_checks(&mut self) -> Result<(), Violation> {
         self.run_until(CONNECTED_FOR + GAP_MAX, |world| {
             !world.guest_health.has_unchecked_errors()

@@ -13,8 +13,8 @@ use crate::checker::history::{End, Op, OpKind, OpNumber};
 use crate::checker::pattern::{Content, SECTORS_PER_BLOCK};
 
 impl World {
-    /// The operations that may have written this content: those that it names, and each unacknowledged one that has
-    /// zeroed a part of the block which is zeroes here.
+    /// Iterates over the operations that may have produced `content`: the writes whose numbers it contains, and each
+    /// unacknowledged zeroing operation whose sectors are all zero in it.
     fn writers_of<'a>(&'a self, content: &'a Content) -> impl Iterator<Item = OpNumber> + 'a {
         let first = content.block * SECTORS_PER_BLOCK as u64;
         let zeroing = self.history.ops().iter().filter(move |op| {
@@ -76,24 +76,26 @@ impl World {
         })
     }
 
-    /// Like `may_be_damaged`, for blocks that come from a snapshot. A later write to the head repairs no damage there.
+    /// Like `may_be_damaged`, for blocks that are read from a snapshot, or that a clone or a rollback has inherited
+    /// from one. A later write to the volume does not repair a block of a snapshot.
     pub(super) fn may_inherit_damage(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
         let has_one_bad_copy = line.iter().any(|id| self.has_one_bad_copy(*id, blocks));
         self.excused.by(ONLY_REPLICA_DAMAGED, has_one_bad_copy) || self.has_harmed_only_copy(volume, blocks)
     }
 
-    /// Whether a damaged write to `volume` that was never acknowledged may cost its block. Otherwise the holder must
-    /// write the earlier content back, or wait for a missing member (rule FD6).
+    /// Whether a block of `volume` may be lost if an unacknowledged write to it is damaged. That is allowed if the
+    /// volume may run on one replica, or if a wait for a device has timed out. Otherwise the holder must write the
+    /// earlier content back, or wait for the missing member (rule FD6).
     pub(super) fn may_lose_open_write(&self, volume: VolumeId) -> bool {
         let record = &self.volumes[self.index_of(volume)].created.volume;
         self.excused.by(ONLY_REPLICA_DAMAGED, record.allow_single_replica)
             || self.excused.by(OPEN_WRITE_DAMAGED, self.has_wait_timed_out(volume))
     }
 
-    /// Whether the device that lies has damaged a write to these blocks of which it may have had the only replica: the
-    /// write was never acknowledged, or one replica is enough for the volume. Then the other members mark the block as
-    /// lost (rule 37), and a snapshot keeps that mark.
+    /// Whether the faulty disk has damaged a write to these blocks of which it may have had the only copy, because the
+    /// write was never acknowledged or the volume may run on one replica. The other members then mark the block as lost
+    /// (rule 37), and a snapshot keeps that mark.
     pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
         let record = &self.volumes[self.index_of(volume)].created.volume;
@@ -141,15 +143,17 @@ impl World {
         if !volume.created.volume.allow_single_replica && volume.created.volume.replicas > 1 {
             return false;
         }
-        // A damaged block may have been copied to other devices since, and stays damaged until it is overwritten. The
-        // disk of `bad_disk` fails only while each write has two copies, so its damage must have been repaired.
+        // A damaged block may have been copied to other devices since, and stays damaged until it is overwritten. This
+        // does not apply to seeds with the limits of `bad_disk`: there each write has a second copy when a fault hits,
+        // so the damage must have been repaired.
         let may_be_corrupt = self.options.rot && !self.options.has_bad_disk();
         if may_be_corrupt && self.is_newest_corrupted(of, blocks) {
             return true;
         }
         let is_bad = |node: u8| {
             let disk = &self.disks[usize::from(node)];
-            // A holder does not notice a power cut at once.
+            // A disk that was failing still counts after its node has gone down, because a holder does not notice a
+            // power cut at once.
             let died_hurt = disk.was_hurt && self.slots[&Process::Node(node)].actor.is_none();
             died_hurt || disk.is_hurt() || disk.has_errors() || (may_be_corrupt && node == self.victim())
         };

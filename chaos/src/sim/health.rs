@@ -20,7 +20,8 @@ const STATUS_POLL: Duration = Duration::from_secs(1);
 impl World {
     /// Checks that the status reports degraded groups exactly if there are any, and no problem without a lasting cause.
     pub(super) fn check_health(&mut self) -> Result<(), Violation> {
-        // A holder's report on its own volume is trusted, so the status can't be right while the holder lies.
+        // Stop the false reports of hostile peers first. The leader trusts a holder's report on its own volume, so the
+        // status can't be correct while a holder lies.
         for slot in self.slots.values_mut() {
             if let Some(Actor::Meta(meta)) = &mut slot.actor {
                 meta.end_lies();
@@ -47,7 +48,8 @@ impl World {
         )
     }
 
-    /// Lets time pass until `obstacle` returns `None`. After `bound`, `promise` is broken by that obstacle.
+    /// Runs the simulation until `obstacle` returns `None`, and polls it every `pause`. If that takes longer than
+    /// `bound`, fails the seed with `promise` and the obstacle's description.
     pub(super) fn await_promise(
         &mut self,
         promise: &'static str,
@@ -160,8 +162,8 @@ impl World {
         })
     }
 
-    /// Whether this seed has done something that only an operator could undo, and that `code` rightly reports
-    /// about `subject`.
+    /// Whether the problem `code` about `subject` may rightly remain after all faults have ended, because the seed has
+    /// left a cause that only an operator could remove.
     fn has_lasting_cause(&self, state: &State, code: ProblemCode, subject: &str) -> bool {
         use ProblemCode::*;
         let has_lost_devices = self.options.loss || self.setup.has_renewed();
@@ -173,14 +175,15 @@ impl World {
                 .any(|it| it.replicas < cairn_meta::limits::DEFAULT_REPLICAS || it.replica_change.is_some()),
             // The seed may end before the operator has upgraded every process.
             VersionsMixed => self.options.upgrade,
-            // A recovery has dropped an increase of the replicas, or schedules (rule M13).
+            // A metadata recovery may have dropped a volume's schedules, or an increase of its replicas (rule M13).
             VolumeUnfinished => {
                 let mut live = state.volumes().values().filter(|it| it.trash.is_none());
                 self.options.recoveries > 0 && live.any(|it| it.name == subject && it.losses.any())
             }
             NearlyFull => self.running_nodes().any(|node| node.used_percent() >= 80),
             PoolFull => self.running_nodes().any(|node| node.used_percent() >= 90),
-            // A rebuild fills a device to 90 %, and may have to put all replicas of another one there.
+            // A rebuild may fill a device only to 90 %, and may have to put all replicas of another device there. So
+            // room can be short from 45 % on.
             NoRebuildRoom => self.options.sizes.is_some() || self.running_nodes().any(|node| node.used_percent() >= 45),
             VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare | CopyStalled => {
                 self.degraded_groups(state) > 0
@@ -191,7 +194,7 @@ impl World {
                     let disk = &self.disks[usize::from(node)];
                     disk.has_lied() || disk.reverted_at.is_some()
                 };
-                // The record of a replaced disk keeps its flag.
+                // The metadata keeps the flag `lost_writes` of a faulty disk even after the disk was replaced.
                 let mut flagged = state.devices().iter().filter(|(_, device)| device.lost_writes);
                 flagged.all(|(id, _)| self.setup.node_of(id).map_or(self.options.has_bad_disk(), is_faulty))
             }

@@ -1,5 +1,5 @@
-//! Seeds about remote hosts (rules NV2, NV4, NV5 and NV7). The clients are exports, and the hosts of
-//! [`crate::initiators`] take the place of guests. The cluster is small, so a seed is cheap.
+//! Seeds that test access by remote hosts over NVMe (rules NV2, NV4, NV5 and NV7). The simulated clients export the
+//! volume, and the hosts of [`crate::initiators`] take the place of guests. The cluster is small, so a seed is cheap.
 //!
 //! Beside the hosts, users may take and delete snapshots, nodes may compress and scrub, and one disk may be faulty.
 
@@ -28,34 +28,37 @@ use crate::initiators::{
 
 /// Duration of the phase with faults.
 const FAULTY: Duration = Duration::from_secs(12);
-/// Longest time between two turns of the hosts, and so the longest usual delay of their messages.
+/// Longest time between two calls of `initiators_turn`, which delivers the hosts' messages. It is therefore their
+/// longest delay without a fault.
 const TURN_MAX: Duration = Duration::from_millis(20);
 /// Interval at which hosts reconnect, and the operator repeats a command.
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 /// Virtual time in which each step of the set-up and of the ending must finish.
 const STEP_BOUND: Duration = Duration::from_secs(60);
-/// The chance of each host to issue commands in one turn.
+/// The probability, per thousand, that a host issues commands in one call of `initiators_turn`.
 const ISSUE_PERMILLE: u32 = 35;
-/// The same for each host and block, just before the holder learns of a snapshot.
+/// The probability, per thousand, that a host issues a command for a given block just before the holder learns of a
+/// snapshot.
 const HURRIED_PERMILLE: u32 = 250;
 /// Time after which the replica on a disk that was replaced is rebuilt.
 const REBUILD_AFTER: Duration = Duration::from_secs(20);
-/// The chance of an [`Incident`] in one turn.
+/// The probability, per thousand, of an [`Incident`] in one call of `initiators_turn`.
 const INCIDENT_PERMILLE: u32 = 7;
 
 /// A fault or an operation that is aimed at the hosts or their serving export.
 #[derive(Clone, Copy, Debug)]
 enum Incident {
-    /// A path delivers nothing for a while.
+    /// A path (one connection from a host to an export) delivers nothing for a while.
     StallPath,
     /// A host closes one of its paths.
     ResetPath,
     FreezeHolder,
-    /// In odd seeds the other exports also lose the nodes, so that they get the volume and can't fence the holder.
+    /// The export that holds the volume can't reach the metadata servers. In odd seeds the other exports also can't
+    /// reach the nodes, so that they can be granted the volume but can't fence the old holder.
     CutHolderFromMeta,
     /// The operator denies or allows a host.
     ToggleHost,
-    /// The same, while the holder's writes can't reach the nodes.
+    /// The operator denies or allows a host while the holder's writes can't reach the nodes.
     ToggleHostDuringWrites,
     /// An ordinary guest opens the volume.
     Intrude,
@@ -77,9 +80,9 @@ pub(super) struct Initiators {
     rng: Rng,
     /// Number of hosts that take part.
     count: usize,
-    /// The hosts that the operator wants to be allowed.
+    /// For each host, whether the operator wants it to have access to the volume.
     wanted: [bool; HOSTS],
-    /// The only export that each host reaches while the faults last, if it does not reach all.
+    /// For each host, the only export that it can reach while the faults last. `None` if it can reach all exports.
     only_export: [Option<usize>; HOSTS],
     paths_per_export: usize,
     /// Time after which a host abandons a path that has not completed a command.
@@ -113,7 +116,7 @@ impl Initiators {
 }
 
 impl Options {
-    /// Configures a seed about remote hosts.
+    /// Configures a seed in which remote hosts use the volume.
     pub(super) fn use_initiators(&mut self) {
         use FaultKind as F;
         let rng = &mut Rng::stream(self.seed, "initiator-options");
@@ -129,7 +132,7 @@ impl Options {
         self.clients = *rng.pick(&[2, 2, 2, 3]);
         self.tiny_limits = rng.permille(300);
         self.faulty = FAULTY;
-        // The checker of the hosts knows no rollbacks and no clones.
+        // Users only take and delete snapshots, because the checker of the hosts can't handle rollbacks or clones.
         (self.focus, self.ending) = (Focus::Merges, Ending::Held);
         self.faults = FaultOptions {
             interval: Duration::from_secs(4),
@@ -137,7 +140,7 @@ impl Options {
             weights,
         };
         if self.has_bad_disk() {
-            // The faults of the disk share this interval with all others.
+            // Inject faults more often, because the faults of the disk are drawn from the same sequence as all others.
             self.faults.interval /= 4;
             self.rebuild_after = REBUILD_AFTER;
         }
@@ -150,7 +153,8 @@ impl Options {
 }
 
 impl World {
-    /// Takes the place of all phases after the set-up.
+    /// Runs a seed with remote hosts after the set-up: load with faults, healing, and the final checks. It replaces the
+    /// usual phases of `live`.
     pub(super) fn serve_initiators(&mut self) -> Result<Checked, Violation> {
         let shared = Some(self.initiators.rng.permille(500));
         let volume = VolumeRef::Id(self.volumes[0].created.id);
@@ -223,7 +227,7 @@ impl World {
         violation.map_or(Ok(()), |(promise, evidence)| Err(self.broken(promise, evidence)))
     }
 
-    /// Makes a client an export of the volume, if that exists already.
+    /// Tells `client` to export the volume to remote hosts. Does nothing if the volume has not been created yet.
     pub(super) fn start_portal(&mut self, client: u8) -> Result<(), Violation> {
         let Some(volume) = self.volumes.first() else {
             return Ok(());
@@ -245,7 +249,8 @@ impl World {
         self.check_hosts()
     }
 
-    /// Shows the state of `process` to the checker, if it is the first metadata server to have applied an entry.
+    /// Passes the state of `process` to the checker of the hosts, if `process` is a metadata server with a newer state
+    /// than the checker has seen.
     pub(super) fn watch_target(&mut self, process: Process) -> Result<(), Violation> {
         if let Some(Actor::Meta(meta)) = &self.slots[&process].actor
             && let Some(id) = self.volumes.first().map(|it| it.created.id)
@@ -319,7 +324,7 @@ impl World {
         let exports = usize::from(self.options.clients);
         let it = &mut self.initiators;
         it.retry_at = self.schedule.now() + RETRY_INTERVAL;
-        // A denied host is refused, so few of its attempts are worth their cost.
+        // A denied host tries to connect only now and then, because its attempts are refused and only cost CPU time.
         for host in (0..it.count).filter(|host| it.wanted[*host] || it.rng.permille(200)) {
             for export in (0..exports).filter(|export| it.only_export[host].is_none_or(|only| only == *export)) {
                 it.hosts.connect(host, export, it.paths_per_export);
@@ -373,7 +378,8 @@ impl World {
                 Some(_) => self.deliver(process, Input::Guest(ClientRequest::FromHost(path, message)))?,
                 None => self.initiators.hosts.reset_paths(now, export),
             }
-            // A path may recover only in part, so that a late command arrives long before the disconnect.
+            // Sometimes stall an abandoned path again after one message, so that a late command arrives long before the
+            // disconnect.
             let Initiators {
                 hosts,
                 rng,

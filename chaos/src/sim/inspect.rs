@@ -30,7 +30,7 @@ const RUNS_MAX: usize = 512;
 pub enum Inspected {
     /// A copy of the device, under production's store.
     Device(Box<Opened>),
-    /// The durable state of the model of a store.
+    /// The durable state of a node's `ModelStore`.
     Model(Rc<RefCell<Kept>>),
 }
 
@@ -49,18 +49,20 @@ pub type Held = BTreeMap<(u32, Layer, u32), (BlockState, u32)>;
 type HeldBlock = ((u32, Layer, u32), (BlockState, u32));
 
 impl Inspected {
-    /// Opens a device that nobody else uses.
+    /// Opens `device`, a private copy of a node's disk, with the production store.
     ///
     /// # Errors
-    /// In words, when it can't be opened.
+    /// A description of the store's state, if it can't open the device.
     pub fn open(mut device: MemoryDevice, limits: &StoreLimits) -> Result<Inspected, String> {
-        // The operations that were in flight on the original have no owner any more.
+        // Complete the operations that were in flight when the disk was copied, because the new store knows nothing of
+        // them.
         let left: Vec<DiskToken> = device.in_flight().map(DiskOp::token).collect();
         for token in left {
             let _ = device.complete(token);
         }
         let geometry = device.geometry();
-        // The checker reads the devices of old and new programs alike.
+        // Use the highest feature level, so that the checker can open the devices of both old and new software
+        // versions.
         let limits = StoreLimits {
             program_level: Level::TEST_ONLY,
             ..limits.clone()
@@ -78,7 +80,7 @@ impl Inspected {
         }
     }
 
-    /// Inspects the durable state of the model of a store.
+    /// Inspects the durable state of a node's `ModelStore`.
     pub fn of_model(kept: Rc<RefCell<Kept>>) -> Inspected {
         Inspected::Model(kept)
     }
@@ -94,7 +96,7 @@ impl Inspected {
         }
     }
 
-    /// The last commit that production's store has found when it was opened.
+    /// Returns the last commit that the production store found when it opened the device. `None` for the model store.
     pub fn recovered_commit(&self) -> Option<CommitSeq> {
         match self {
             Inspected::Device(opened) => Some(opened.store.recovered_seq()),
@@ -149,11 +151,12 @@ impl Inspected {
     }
 
     /// Accounts for each block of the device, as `cairn device inspect --verify` does. A block may be marked as lost
-    /// only if `may_be_lost` says so. A replica may fail to fit its table only if its group is among the `foreign`
-    /// ones, of which the device is no member: such a replica waits to be deleted.
+    /// only if `may_be_lost` allows it. `foreign` lists the groups of which the device is not a member. Their replicas
+    /// wait to be deleted, and so need not match the volume's list of snapshots.
     ///
     /// # Errors
-    /// In words: a block is damaged, leaked, taken twice or counted wrongly.
+    /// A description of the first block that is damaged, leaked, allocated twice or, if `with_counts` is set, counted
+    /// wrongly.
     pub fn verify(
         &mut self,
         with_counts: bool,
@@ -191,7 +194,7 @@ impl Inspected {
     /// Returns the states of blocks in a view, each with its content if it has data.
     ///
     /// # Errors
-    /// In words, when there is no such replica or view, or it can't be read.
+    /// A description of the reason, if there is no such replica or view, or it can't be read.
     pub fn shown(
         &mut self,
         group: GroupId,
@@ -230,7 +233,7 @@ impl Inspected {
     /// Returns all blocks of the replica of `group`.
     ///
     /// # Errors
-    /// In words, when there is no replica, or it can't be read.
+    /// A description of the reason, if there is no replica, or it can't be read.
     pub fn held(&mut self, group: GroupId) -> Result<Held, String> {
         // Building the map at once is much faster than inserting each block of a long hole.
         let mut blocks = Vec::new();
@@ -250,7 +253,8 @@ impl Inspected {
             };
             for run in runs {
                 if run.state.version == Version::OF_ORIGIN && run.state.content == Content::Zero {
-                    // A flattened clone has very many of these. One entry behind the chunk's blocks counts them.
+                    // A flattened clone has very many zero blocks from its origin. To save time, only count them, in
+                    // one entry per chunk and layer with the block number `u32::MAX`.
                     let place = (run.range.chunk().0, run.layer, u32::MAX);
                     counts.entry(place).or_insert((run.state, 0)).1 += run.range.count();
                 } else {
@@ -321,9 +325,9 @@ impl Opened {
     }
 }
 
-/// Describes the first difference between two replicas. A replica whose flag is set is on the faulty disk, and may have
-/// damaged blocks. These must have the same version as the other replica's, or a newer one that was never acknowledged,
-/// as `is_open` decides for a chunk and a block in it.
+/// Describes the first difference between two replicas, if there is one. The flag beside each replica says whether it
+/// is on the faulty disk. A damaged block on that disk is not a difference if the other replica has the same version.
+/// It may also have a newer version if `is_open(chunk, block)` says that this write was never acknowledged.
 pub fn difference(
     (a, a_rotten): (&Held, bool),
     (b, b_rotten): (&Held, bool),

@@ -78,7 +78,7 @@ impl Signer {
         signed[&id]
     }
 
-    /// Returns the capability of `reader` to read a volume beside its holder.
+    /// Returns the capability of `reader` to read a volume while another client holds it.
     pub fn right_to_probe(&self, id: VolumeId, volume: &Volume, reader: Process, of: ClusterIncarnation) -> Capability {
         self.sign_for_reader(
             Grant::of_any_size(id, volume.generation, Rights::Read, remote(reader).key),
@@ -105,7 +105,7 @@ impl Signer {
         })
     }
 
-    /// The configurations of all groups of a volume.
+    /// Returns the signed configurations of all groups of a volume.
     pub fn configs(&self, id: VolumeId, volume: &Volume, groups: &[Group]) -> Vec<GroupConfig> {
         let terms = (volume.layout, !volume.history.table.is_first());
         let ids = (0..).map(|index| GroupId {
@@ -119,7 +119,8 @@ impl Signer {
             .collect()
     }
 
-    /// The configuration of a group. Without `terms`, the layout and `has_table` are as in the last one.
+    /// Returns the signed configuration of a group. `terms` is the volume's layout and the flag `has_table`, which the
+    /// signature also covers. If it is `None`, they are taken from the group's previous signed configuration.
     pub fn config(&self, id: GroupId, group: &Group, terms: Option<(Layout, bool)>) -> GroupConfig {
         let mut signed = self.configs.borrow_mut();
         let last = signed
@@ -133,12 +134,12 @@ impl Signer {
         signed[&id].clone()
     }
 
-    /// The views of a volume, for the holder of this generation.
+    /// Signs a volume's table of snapshots (its views) for the holder of `generation`.
     pub fn views(&self, volume: VolumeId, generation: Generation, views: VolumeViews) -> VolumeViews {
         views.sign(&self.root, self.cluster, Holder { volume, generation })
     }
 
-    /// The descriptor of a volume.
+    /// Returns the signed descriptor of a volume: its name, size and settings, as its devices store them.
     pub fn descriptor(&self, id: VolumeId, volume: &Volume, of: ClusterIncarnation) -> Descriptor {
         let mut signed = self.descriptors.borrow_mut();
         if signed
@@ -150,12 +151,12 @@ impl Signer {
         signed[&id].clone()
     }
 
-    /// The card of a recovered cluster.
+    /// Returns the signed announcement (card) of the metadata `incarnation` that a recovery has created.
     pub fn incarnation(&self, incarnation: ClusterIncarnation) -> IncarnationCard {
         IncarnationCard::sign(&self.root, self.cluster, incarnation, &[])
     }
 
-    /// The card of a device. `None` if no node has the address.
+    /// Returns the signed record (card) of a device's address and its node's key. `None` if no node has the address.
     pub fn card(&self, device: DeviceId, address: &str) -> Option<Arc<DeviceCard>> {
         let node = node_at(address)?;
         let sign = || DeviceCard::sign(&self.root, self.cluster, device, &[remote(node).key], address).into();
@@ -185,8 +186,8 @@ pub fn remote(process: Process) -> RemotePeer {
     }
 }
 
-/// Returns a cluster member that uses the capability of another one, and its messages. The device must refuse the last
-/// message. `attempt` selects the kind of theft.
+/// Builds an attempt to use a stolen `capability`. Returns the identity of the thief, a client or a node, and its
+/// messages. The device must refuse the last message. `attempt` selects the kind of theft.
 pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: DeviceId) -> (RemotePeer, Vec<Message>) {
     let hello = |shown| hello(cluster, device, shown);
     let holder = Holder {
@@ -215,7 +216,7 @@ pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: D
     }
 }
 
-/// The first message of a connection that the simulator makes itself.
+/// Returns the `Hello` message for a connection that the simulator opens to a device for an attack or a check.
 pub fn hello(cluster: ClusterId, device: DeviceId, shown: Option<Capability>) -> Message {
     Message::Hello(Hello {
         version_min: Hello::VERSION,

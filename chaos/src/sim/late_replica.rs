@@ -1,5 +1,6 @@
-//! The double fault in which the only good copy of a block is on a device that a rebuild has replaced. Reads of the
-//! block fail while the device is away (rule 38), and its return must repair the block (rule 74).
+//! Checks for a double fault: one replica of a block is corrupted, and the only intact one is on a device that was down
+//! for so long that a rebuild replaced it. Reads of the block fail while that device is away (rule 38), and its return
+//! must repair the block (rule 74).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -37,8 +38,8 @@ impl World {
         })
     }
 
-    /// Whether operation `number` needs a block whose newest content is corrupted, after the wait for a device has
-    /// timed out, and before all nodes have been back for long.
+    /// Whether operation `number` may fail because a wait for a missing device has timed out: the newest content of one
+    /// of its blocks is corrupted, and some node that may still return has not been back for `REINSTATE_BOUND` yet.
     pub(super) fn follows_timed_out_wait(&self, number: OpNumber) -> bool {
         let op = self.history.op(number);
         let is_there = |node: u8| self.losses.gone.contains(&node) || self.has_long_been_back(node);
@@ -54,8 +55,9 @@ impl World {
         *self.errors.entry("DamagedUntilReturn".to_string()).or_default() += 1;
     }
 
-    /// Whether `volume` has two replicas, and meta has moved one of `block` off a device that was down and is not the
-    /// corrupting one, and that has not been back for long.
+    /// Whether a rebuild has replaced the intact replica of `block`, in a volume with two replicas. That is so if the
+    /// leader has moved a replica off a healthy device that was down, and that device has not been back for
+    /// `REINSTATE_BOUND` yet.
     fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
         let position = self.index_of(volume);
         if self.volumes[position].created.volume.replicas != 2 {
@@ -76,7 +78,7 @@ impl World {
         })
     }
 
-    /// Whether `node` has run, and no fault has kept it from the others, for `REINSTATE_BOUND`.
+    /// Whether `node` has been running for `REINSTATE_BOUND` since all faults ended.
     fn has_long_been_back(&self, node: u8) -> bool {
         let slot = self.slots.get(&Process::Node(node)).filter(|slot| slot.actor.is_some());
         slot.zip(self.faulting.healed_at)

@@ -1,5 +1,5 @@
-//! Faults in which a device is lost permanently, or returns empty, in another node, or after it has been replaced. Its
-//! replicas must be rebuilt wherever there is free space, by the volume's holder or by a repair worker.
+//! Faults in which a device is lost permanently, or returns empty, in another node, or after its replicas were rebuilt.
+//! The volume's holder or a repair worker must rebuild the lost replicas wherever there is free space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,29 +16,30 @@ use super::options::Options;
 use super::process::Process;
 use super::world::{SessionPhase, World};
 
-/// For so long after a loss nothing happens to other nodes: see `all_is_well`.
+/// Time that the cluster gets to notice the loss of a device. Meanwhile `must_wait` suppresses the faults that could
+/// get another member ejected, unless the seed has `Options::race`.
 const NOTICED_AFTER: Duration = Duration::from_secs(8);
 
-/// How often it is looked whether somebody is being ejected, when a device is to be lost at that moment.
+/// Interval at which `race` polls for an ejection in progress, in order to lose a device at that moment.
 const RACE_LOOK: Duration = Duration::from_millis(5);
-/// How many times.
+/// Maximum number of times that `race` polls again before it gives the loss up.
 const RACE_LOOKS_MAX: u32 = 2000;
 
 /// The nodes that are down and are not restarted when all other faults are healed.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
-    /// For good.
+    /// The nodes that are lost permanently.
     pub(super) gone: BTreeSet<u8>,
-    /// They come back when all is well without them.
+    /// The nodes that are kept offline for a long time, and return later.
     pub(super) away: BTreeSet<u8>,
-    /// They are added later, or never.
+    /// The nodes that the operator has not added to the cluster yet. Some are never added.
     pub(super) to_come: BTreeSet<u8>,
-    /// When the last loss is noticed by everybody.
+    /// The time by which the cluster is assumed to have noticed the last loss of a device.
     noticed_at: Time,
 }
 
 impl Losses {
-    /// Of a world that has not begun.
+    /// Returns the state at the start of a simulation: no node is lost, and the late nodes are still to be added.
     pub(super) fn new(options: &Options) -> Losses {
         Losses {
             to_come: (options.nodes.saturating_sub(options.late_nodes)..options.nodes).collect(),
@@ -46,7 +47,7 @@ impl Losses {
         }
     }
 
-    /// Whether the process can't be started.
+    /// Whether `process` must stay down, because its node is lost, is kept offline, or has not been added yet.
     pub(super) fn holds(&self, process: Process) -> bool {
         match process {
             Process::Node(node) | Process::RepairWorker(node) => [&self.gone, &self.away, &self.to_come]
@@ -58,7 +59,8 @@ impl Losses {
 }
 
 impl World {
-    /// One more loss, if every group can bear it. Whether it was done.
+    /// Injects the loss `kind` on a random node, if every group can survive it. With `Options::race`, often delays the
+    /// loss until another member is being ejected. Returns whether the loss was injected or scheduled.
     pub(super) fn lose(&mut self, kind: FaultKind) -> bool {
         let node = self.faulting.rng.index(self.disks.len()) as u8;
         if self.options.race && self.faulting.rng.permille(600) {
@@ -75,7 +77,8 @@ impl World {
         }
     }
 
-    /// Another node goes away for so long that it is ejected; at that moment this one is lost.
+    /// Kills another node for some seconds, so that it is ejected, and schedules the loss of `node` for the moment of
+    /// that ejection. Returns false, and does nothing, if a group could not survive the loss.
     fn begin_race(&mut self, kind: FaultKind, node: u8) -> bool {
         let nodes = self.lost_with(kind, node);
         if !self.can_lose(kind, &nodes) {
@@ -97,13 +100,15 @@ impl World {
         true
     }
 
-    /// Looks whether somebody is being ejected now.
+    /// Injects the loss `kind` on `node` if a group is changing its members now. Otherwise polls again, up to `looks`
+    /// times.
     pub(super) fn race(&mut self, kind: FaultKind, node: u8, looks: u32) {
         let changing = self
             .open_statuses()
             .any(|status| status.groups.iter().any(|group| group.changing));
         if changing {
-            // A proposal may be on its way, be taken and committed, or its answer be on its way.
+            // Wait for another poll half of the time, so that the loss can hit any stage of the change: while the
+            // request is in flight, while it is committed, or while the response is in flight.
             let late = self.faulting.rng.permille(500);
             if !late {
                 self.lose_now(kind, node);
@@ -165,7 +170,7 @@ impl World {
         self.setup.swap((node, other));
     }
 
-    /// A node that was away is there again.
+    /// Restarts `node` if it was being kept offline.
     pub(super) fn come_back(&mut self, node: u8) {
         if self.losses.away.remove(&node) {
             self.note(format_args!("node-{node} is back"));
@@ -173,7 +178,8 @@ impl World {
         }
     }
 
-    /// Whether a fault must wait until the last loss was noticed.
+    /// Whether a fault of this `kind` must be skipped now, because it could affect another node before the cluster has
+    /// noticed the last loss of a device.
     pub(super) fn must_wait(&self, kind: FaultKind) -> bool {
         use FaultKind as F;
         let spares_nodes = matches!(
@@ -183,15 +189,15 @@ impl World {
         self.options.loss && !self.options.race && self.now() < self.losses.noticed_at && !spares_nodes
     }
 
-    /// Whether every group has all its replicas on devices that are there, and enough of them elsewhere, or a place for
-    /// another one: with more losses at a time acknowledged data may be gone, or nobody left to be written to, and
-    /// nothing is promised then.
+    /// Whether every group can survive the loss `kind` of `nodes`. Unless its number of replicas is changing, each
+    /// group must have all its replicas now. Afterwards it needs a write quorum, or a spare device for its one missing
+    /// replica. Cairn promises nothing for larger losses, which may destroy acknowledged data or leave no quorum.
     fn can_lose(&self, kind: FaultKind, nodes: &[u8]) -> bool {
         let quiet = self.options.race || self.all_is_well();
         if !quiet || nodes.iter().any(|node| self.losses.holds(Process::Node(*node))) {
             return false;
         }
-        // An empty device in the place of a lost one is a place for its replicas.
+        // A wiped or replaced device comes back empty, so its node can still take the rebuilt replicas.
         let without = match kind {
             FaultKind::Wiped | FaultKind::Replaced => &[],
             _ => nodes,
@@ -218,7 +224,8 @@ impl World {
             let replicas = usize::from(volume.replicas);
             let quorum = usize::from(volume.write_quorum);
             if volume.replica_change.is_some() {
-                // During a change, the members that are left must be a write quorum under the old and the new values.
+                // While the number of replicas changes, the remaining members must be a write quorum under both the old
+                // and the new settings.
                 let left = group.in_sync.iter().filter_map(|member| self.setup.node_of(member));
                 let left = left.filter(|node| !self.losses.holds(Process::Node(*node)) && !nodes.contains(node));
                 let highest = self.changes.highest_quorum(id.volume).unwrap_or_default();
@@ -258,7 +265,8 @@ impl World {
         })
     }
 
-    /// Whether there is a place for one more copy beside those that are left without these nodes.
+    /// Whether a node that is not in `without` can take one more replica, in a failure domain that none of the
+    /// remaining members (`left`) is in.
     fn has_place(&self, state: &State, without: &[u8], left: &[u8]) -> bool {
         let others = (0..self.options.nodes).filter(|node| !without.contains(node));
         let mut able = others.filter(|node| self.may_hold(state, *node));
@@ -271,8 +279,8 @@ impl World {
         open.filter_map(|session| self.client(session.client)?.status(session.handle))
     }
 
-    /// Whether nobody is about to be ejected, as far as holders know. Who is ejected just when another one is lost,
-    /// before that is noticed, leaves a group that can't go on by itself: that is for seeds with `race`.
+    /// Whether no member is about to be ejected: each holder is connected to all its members, and they are up to date.
+    /// A loss during an ejection can leave a group without a quorum, so only seeds with `Options::race` allow that.
     pub(super) fn all_is_well(&self) -> bool {
         self.open_statuses().all(|status| {
             let mut groups = status.groups.iter();
@@ -281,8 +289,8 @@ impl World {
         })
     }
 
-    /// The newest configuration of each group that any metadata server has applied; `None` while some can't be looked
-    /// at.
+    /// Returns the newest configuration of each group that any metadata server has applied. Returns `None` while a
+    /// server is down, because it may have applied a newer one.
     pub(super) fn newest_groups(&self) -> Option<BTreeMap<GroupId, &Group>> {
         if self.meta_states().count() < usize::from(self.options.metas) {
             return None;
@@ -297,15 +305,16 @@ impl World {
         Some(newest)
     }
 
-    /// How many replicas of something acknowledged may be gone: one, if a member in sync of a group of this volume was
-    /// on a device that is no more. There is never more than one at a time.
+    /// Returns how many copies of an acknowledged write to `volume` may have been destroyed: 1 if one of its groups
+    /// still lists a wiped or replaced device as in sync, and otherwise 0. The simulator destroys only one replica at a
+    /// time.
     pub(super) fn replicas_lost(&self, volume: VolumeId) -> usize {
         let is_known = self.meta_states().count() == usize::from(self.options.metas)
             && self
                 .meta_states()
                 .all(|(_, state)| state.volumes().contains_key(&volume));
         if !is_known {
-            // Who is in sync is not known, so it may be a member of this volume.
+            // The in-sync sets are unknown, so assume that any wiped or replaced device was a member.
             return usize::from(self.setup.has_renewed());
         }
         let groups = self.meta_states().flat_map(|(_, state)| state.groups_of(volume));

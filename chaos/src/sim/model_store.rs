@@ -25,9 +25,9 @@ use cairn_testkit::rng::Rng;
 
 type Place = (GroupId, ChunkIndex, Layer, u32);
 
-/// Number of queues: one for seals, and one for all other requests. Each becomes durable in order, but either may
-/// overtake the other, as the store's contract allows. A host that needs a seal to follow older writes must wait for
-/// them.
+/// Number of request queues (lanes): one for seals, which fence older holders, and one for all other changes. Each
+/// queue becomes durable in order, but either may overtake the other, as the store's contract allows. This tests that
+/// the replica host itself waits for older writes before it seals.
 const LANES: usize = 2;
 
 /// The durable state of the model store, which survives process restarts.
@@ -39,7 +39,7 @@ pub struct Kept {
     tables: BTreeMap<VolumeId, StampedTable>,
     doubts: DoubtTable,
     pub(super) whole: BTreeMap<GroupId, Version>,
-    /// The state and content of each block, under the view in which it was written.
+    /// The state and content of each block, keyed by group, chunk, the layer in which it was written, and block number.
     blocks: BTreeMap<Place, (BlockState, Bytes)>,
     commit: u64,
     /// Whether the device has no room for new data.
@@ -265,7 +265,7 @@ impl Kept {
         }
     }
 
-    /// The views of a volume.
+    /// Returns the table of the views (the snapshots and the writable head) of `volume`.
     pub fn views(&self, volume: VolumeId) -> &ViewTable {
         self.tables.get(&volume).map_or(ViewTable::first(), |held| &held.table)
     }
@@ -288,7 +288,7 @@ impl Kept {
             .extend(marks.filter(|(group, _)| self.replicas.contains_key(group)));
     }
 
-    /// The blocks of each view, as [`ReplicaStore::usage`] counts them.
+    /// Returns the block counts of each view of `group`, as [`ReplicaStore::usage`] defines them.
     pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
         let table = self.views(group.volume);
         let data = self
@@ -314,7 +314,8 @@ impl Kept {
         table.views().iter().map(|view| usage(view.layer)).collect()
     }
 
-    /// Iterates over the blocks that the view of `from` shows, from that place up to but excluding `to`.
+    /// Iterates over the blocks from `from` up to but excluding `to` that are visible in the view named by `from`,
+    /// including those that it inherits from older layers.
     fn shown(&self, from: Place, to: Place) -> impl Iterator<Item = (Place, BlockState)> {
         let group = from.0;
         let view = from.2;
@@ -335,7 +336,8 @@ impl Kept {
                     .peekable()
             };
             let mut layers = Vec::from_iter(self.views(group.volume).path(view).map(born_in));
-            // The merge is lazy, because a listing often wants few of a chunk's blocks. The nearest layer wins.
+            // Merge the layers lazily, because a listing often needs only a few of a chunk's blocks. If several layers
+            // have a block, the one nearest to the view wins.
             std::iter::from_fn(move || {
                 let heads = layers.iter_mut().filter_map(|layer| layer.peek().copied());
                 let (&(.., block), (state, _)) = heads.min_by_key(|(place, _)| place.3)?;
@@ -377,7 +379,8 @@ impl Kept {
                 range,
                 ..
             }
-            // Only resyncs need room. Repairs may use the reserve for overwrites.
+            // Of the copies, only a resync needs free space. A repair may use the space that is reserved for
+            // overwrites.
             | StoreRequest::Copy {
                 group,
                 layer,

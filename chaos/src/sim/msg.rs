@@ -20,15 +20,15 @@ use cairn_proto::tasks;
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "few messages are under way")]
 pub enum Msg {
-    /// A Raft message, with what its sender says about itself and the sender's wall clock.
+    /// A Raft message, with the sender's description of itself and the reading of its wall clock.
     Raft {
         bytes: Bytes,
         sender: Rc<MemberInfo>,
         unix_ms: u64,
     },
-    /// Another message, with the highest incarnation that its sender knows.
+    /// Wraps a message with the card (signed announcement) of the newest metadata incarnation that the sender knows.
     WithCard(Rc<IncarnationCard>, Box<Msg>),
-    /// The leader's task for one run of a client.
+    /// A snapshot task from the leader for the client with this id. A restarted client has another id, and ignores it.
     Task(ClientId, tasks::Task),
     /// A holder's response to a task.
     TaskAnswer(tasks::TaskResponse),
@@ -51,15 +51,16 @@ pub enum Msg {
 /// A request to the simulated metadata servers.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Change the state.
+    /// Apply a command to the replicated metadata.
     Command(Command),
     /// Look up a volume, with its groups and their devices.
     Volume(VolumeId),
-    /// Look up the places of a volume's snapshot, and those of the volume's origins.
+    /// Look up the groups and devices of a volume's snapshot, if one is named, and of the snapshots from which the
+    /// volume was cloned.
     Sources(VolumeId, Option<Layer>),
     /// List all volumes.
     Volumes,
-    /// Register a node. Also has the highest volume id for which its device has a signed configuration.
+    /// Register a node. The second field is the highest volume id for which its device has a signed configuration.
     Register(RegisterNode, Option<VolumeId>),
     Heartbeat(Box<Heartbeat>),
     /// The replicas that a device holds.
@@ -70,7 +71,7 @@ pub enum Request {
     Attachments(internal::ReportAttachmentsRequest),
     /// The failing network paths of a client or node.
     Paths(Box<internal::ReportPathsRequest>),
-    /// Decide whether a remote host may connect, and look its volume up.
+    /// Decide whether a remote host may connect to a volume, and describe that volume.
     AdmitInitiator(crate::initiators::Admission),
     /// The remote hosts that are connected to an export.
     Initiators(internal::ReportInitiatorsRequest),
@@ -86,7 +87,8 @@ pub enum Request {
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
     pub request: internal::HeartbeatRequest,
-    /// All attachments that are connected to the node, of which the request has only the changes. For the checker.
+    /// All attachments that are connected to the node, for the checker of rule H1. The request itself lists only the
+    /// changes.
     pub held: Vec<Holder>,
 }
 
@@ -104,11 +106,11 @@ pub enum Answer {
     },
     /// The volume that was looked up, or `None` if it does not exist.
     Volume(Option<Placed>),
-    /// Snapshots to read from.
+    /// The chain of snapshots from which a client reads a snapshot or a clone.
     Sources {
         /// The snapshots with their volumes, the nearest first.
         chain: Vec<(Placed, Layer)>,
-        /// What follows the last snapshot of the chain.
+        /// Whether the chain is complete, or its next origin snapshot is missing or lost.
         end: ChainEnd,
     },
     /// All volumes.
@@ -117,7 +119,7 @@ pub enum Answer {
     Inventory(internal::ReportInventoryResponse),
     Attachments(internal::ReportAttachmentsResponse),
     Paths(internal::ReportPathsResponse),
-    /// The grant for a remote host, unless it is refused, and its volume.
+    /// The grant that lets a remote host connect (`None` if it is refused), and the description of the volume.
     Admission(Option<internal::InitiatorGrant>, Box<VolumeDescription>),
     /// The state of the volumes to which remote hosts are connected.
     Initiators(internal::ReportInitiatorsResponse),
@@ -133,7 +135,7 @@ pub enum Answer {
     Later,
     /// The request was refused.
     Refused(Refusal),
-    /// The server is not the leader, and has done nothing. Has the index of the probable leader.
+    /// The server is not the leader, and has done nothing. Contains the index of the probable leader, if one is known.
     NotLeader(Option<u8>),
     /// The request may or may not have taken effect.
     Unknown,

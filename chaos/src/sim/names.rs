@@ -18,7 +18,8 @@ use crate::checker::history::Violation;
 
 /// Time for which the client of a superseded guest is down when it is restarted.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
-/// Only the guests of this many latest sessions reconnect, because the metadata forgets older guests that lost a disk.
+/// A guest reconnects only if it began within this many of the latest sessions. The metadata remembers only a limited
+/// number of guests that lost a disk, and so could not fence an older one.
 const RECENT_SESSIONS: usize = LOST_GUESTS_MAX / 4;
 
 /// Identity of the named guest behind a session.
@@ -30,9 +31,10 @@ pub struct Named {
     pub first_session: usize,
     /// Whether the guest disconnects without a clean exit, and so may reconnect.
     pub comes_back: bool,
-    /// The session whose memory it got by a migration over vhost-user.
+    /// If the guest is the target of a vhost-user migration: the session from which it was migrated.
     pub source: Option<usize>,
-    /// Whether the guest takes the disk from a living one, as after an operator's order. Otherwise D10 applies.
+    /// Whether the guest may take the disk from a guest that is still alive, as if an operator had forced that.
+    /// Otherwise it must wait until the other guest is dead (rule D10).
     pub is_forced: bool,
 }
 
@@ -40,7 +42,7 @@ pub(super) struct Names {
     rng: Rng,
     /// The guest of each session, by the session's index.
     pub(super) guests: Vec<Named>,
-    /// The session that was served under each grant.
+    /// For each volume, the session that was served under each generation.
     served: BTreeMap<VolumeId, BTreeMap<Generation, usize>>,
     /// The incarnation of the metadata in which each guest was last served, and the session of that time.
     last_served: BTreeMap<usize, (ClusterIncarnation, usize)>,
@@ -56,7 +58,7 @@ impl Names {
         }
     }
 
-    /// How many targets of migrations were served.
+    /// Returns the number of vhost-user migrations whose target was served.
     pub(super) fn served_targets(&self) -> u64 {
         let served = self.served.values().flat_map(BTreeMap::values);
         let sources: BTreeSet<usize> = served.filter_map(|session| self.guests[*session].source).collect();
@@ -73,8 +75,9 @@ impl Names {
         });
     }
 
-    /// Finds a migration target, and a session that was served between the target's source and the target. The target's
-    /// memory knows nothing of what that session wrote. `served` has the sessions in the order of their grants.
+    /// Finds a migration target that was served although another session had used the disk since the target's source.
+    /// That is a violation, because the migrated VM's memory does not reflect that session's writes. Returns the target
+    /// and that session. `served` lists the sessions in the order of their grants.
     fn outdated_target(&self, served: &[usize]) -> Option<(usize, usize)> {
         let name = |session: usize| self.guests[session].first_session;
         served.windows(2).enumerate().find_map(|(at, pair)| {
@@ -88,7 +91,8 @@ impl Names {
 }
 
 impl World {
-    /// Gives a new session its guest: a new one, unless one is just coming back.
+    /// Assigns a guest to the new session `index`, and tells the client its name. Creates a new guest, unless the
+    /// caller has already added one that reconnects or is a migration target.
     pub(super) fn name_guest(&mut self, index: usize) -> Result<(), Violation> {
         if !self.options.names {
             return Ok(());
@@ -105,7 +109,7 @@ impl World {
 
     /// Begins to migrate the guest of session `source`. Its target is the next session that is opened.
     pub(super) fn name_target(&mut self, source: usize) -> Result<(), Violation> {
-        // A block device has no rings. `migrate_device` migrates it.
+        // Only vhost-user guests are migrated here. `migrate_device` migrates block devices.
         if !self.options.vhost || self.devices.is_device(self.names.guests[source].first_session) {
             return Ok(());
         }
@@ -117,7 +121,8 @@ impl World {
         )
     }
 
-    /// Now and then restarts the client of a former guest, or connects that guest again.
+    /// Picks a recent guest, and reconnects it if it has no session. If a newer guest has taken its disk, sometimes
+    /// restarts its client instead, to test that the guest stays fenced.
     pub(super) fn bring_guest_back(&mut self) -> Result<(), Violation> {
         let names = &mut self.names;
         if names.guests.is_empty() {

@@ -33,18 +33,19 @@ macro_rules! kinds {
 }
 
 impl FaultKind {
-    /// Whether the fault damages stored data. It then occurs only in dedicated seeds, which restrict the other faults.
+    /// Whether the fault damages or loses stored data. Such faults occur only in dedicated seeds, which restrict the
+    /// other faults.
     pub fn is_harm(self) -> bool {
         use FaultKind as F;
         matches!(self, F::BitRot | F::LostWrite | F::Misdirected | F::StaleSector) || self.is_loss()
     }
 
-    /// Whether this is an action of the operator. It occurs only in seeds with such actions.
+    /// Whether this is an operator's action and not a failure. Only a feature adds such actions to a seed.
     pub fn is_operation(self) -> bool {
         matches!(self, FaultKind::Drain | FaultKind::AddNode)
     }
 
-    /// Whether only a feature adds this fault to a seed, and the random mix never does.
+    /// Whether the default random mix omits this fault, so that only a feature or a scenario adds it.
     pub fn is_apart(self) -> bool {
         use FaultKind as F;
         self.is_operation()
@@ -79,13 +80,13 @@ kinds! {
     PowerAll = ("power-cut-all", 2),
     /// A process stops for a while.
     Freeze = ("freeze", 6),
-    /// A process is cut off.
+    /// The network cuts one process off from all others.
     Isolate = ("isolate", 6),
-    /// One direction between two processes is cut.
+    /// The network drops the traffic from one process to another, but not the reverse.
     OneWay = ("one-way", 6),
     /// One direction between two processes is cut and restored in quick succession.
     Flapping = ("flapping", 3),
-    /// The metadata servers are split.
+    /// A network partition splits the metadata servers into two sets.
     SplitMeta = ("partition-meta", 2),
     /// Everything to and from a process is slow.
     SlowNetwork = ("delay", 3),
@@ -97,13 +98,13 @@ kinds! {
     SlowDisk = ("slow-disk", 4),
     /// A disk completes no operation for a while.
     StuckDisk = ("stuck-disk", 3),
-    /// A second client takes a volume.
+    /// A second client attaches a volume, and so fences its holder.
     TakeOver = ("take-over", 6),
-    /// A second client takes a volume while the first is cut off, frozen, or waits for a device.
+    /// A second client attaches a volume while its holder has I/O in flight, and is cut off from nodes or frozen.
     Zombie = ("zombie", 6),
-    /// Successive holders of a group reach different members.
+    /// A scripted sequence (see `split`) lets successive holders of a volume reach different members of one group.
     Split = ("split-holders", 3),
-    /// A volume moves from one client to another while its guest goes on.
+    /// A guest is live-migrated, so its volume moves from one client to another.
     HandOver = ("hand-over", 3),
     /// A volume grows under load.
     Grow = ("grow", 2),
@@ -135,11 +136,11 @@ kinds! {
     NodeBack = ("node-back", 3),
     /// All nodes of a rack are gone for good.
     DomainGone = ("domain-gone", 3),
-    /// A volume is released.
+    /// A client closes a volume cleanly.
     Release = ("release", 3),
-    /// One node, the same each time, stays away for long.
+    /// One node is killed, frozen or cut off, or its disk hangs, often for long. It is the same node throughout a seed.
     NodeGone = ("node-gone", 2),
-    /// One node, the same each time, is slow for long.
+    /// The disk or the network of one node is slow for long. It is the same node throughout a seed.
     GreyNode = ("grey-node", 2),
     /// A node is drained, permanently or for a while.
     Drain = ("drain", 2),

@@ -17,12 +17,13 @@ use cairn_testkit::rng::Rng;
 
 use super::process::Process;
 
-/// Offset of the type in a frame's header. The types that the network counts follow.
+/// Offset of the type byte in a frame's header. The next three constants are the frame types that the network counts.
 const KIND_AT: usize = 5;
 const COPY: u8 = 0x22;
 const READ_ANSWER: u8 = 0x25;
 const COLLECTED: u8 = 0x27;
-/// Size in bytes of a block list without runs, and of each run.
+/// Size in bytes of a `Collected` frame (a list of block runs) without any run, and of each run in it. Used to count
+/// the runs without decoding the frame.
 const LIST_BYTES: (usize, usize) = (96, 32);
 
 /// Id of a simulated connection.
@@ -162,7 +163,7 @@ pub struct Network<M> {
     blocked: BTreeMap<(Process, Process), u32>,
     /// Extra delay of everything to or from a process.
     slow: BTreeMap<Process, Duration>,
-    /// The frame types whose next frame is stranded, each with its delay. See `strand_next`.
+    /// The pending requests of `strand_next`: each has the frame types that it matches, and the delay of the frame.
     stranding: Vec<(&'static [u8], Duration)>,
     up: BTreeSet<Process>,
     outbox: Vec<(Time, NetEvent<M>)>,
@@ -191,11 +192,11 @@ impl NetworkOptions {
 pub struct NetworkCounts {
     /// Number of frames that have arrived.
     pub frames: u64,
-    /// Number of repair and resync copies that have arrived from a coordinator.
+    /// Number of repair and resync copies that a node has received from the client that holds the volume.
     pub copies: u64,
     /// Number of read responses that have arrived at a node, which has fetched these blocks from another node.
     pub fetched: u64,
-    /// Number of runs in all block lists that have arrived.
+    /// Total number of block runs in the `Collected` frames that have arrived, with which devices list their blocks.
     pub listed: u64,
     /// Number of messages that have arrived.
     pub messages: u64,
@@ -243,7 +244,7 @@ impl<M: Clone> Network<M> {
             if power_too {
                 let connection = self.links.get_mut(&link).expect("listed above");
                 connection.open[side as usize] = false;
-                // The peer notices nothing until the process is back, and resets the connection.
+                // The peer notices nothing until the process restarts, which resets the connection.
                 connection.silent = true;
             } else {
                 self.close(now, link, side);
@@ -286,7 +287,7 @@ impl<M: Clone> Network<M> {
         })
     }
 
-    /// Starts to connect.
+    /// Starts to open a connection, and returns its id. The process `from` later gets `Connected` or `Closed`.
     pub fn connect(&mut self, now: Time, from: Process, to: Process) -> Link {
         self.next_link += 1;
         let link = Link(self.next_link);
@@ -333,13 +334,14 @@ impl<M: Clone> Network<M> {
         self.push(now + 2 * span, link, from.other(), Item::End);
     }
 
-    /// The sender of the next frame of one of these types loses the connection. The frame arrives after `span`.
+    /// Strands the next frame whose type is in `kinds`: its sender sees the connection close at once, but the frame
+    /// still arrives after `span`. This simulates a request that is delayed beyond the end of its connection.
     pub fn strand_next(&mut self, kinds: &'static [u8], span: Duration) {
         self.stranding.retain(|(other, _)| *other != kinds);
         self.stranding.push((kinds, span));
     }
 
-    /// Whether a frame of these types is still to be stranded.
+    /// Whether a call of `strand_next` with these `kinds` is still waiting for a matching frame.
     pub fn is_stranding(&self, kinds: &[u8]) -> bool {
         self.stranding.iter().any(|(other, _)| *other == kinds)
     }
@@ -374,7 +376,7 @@ impl<M: Clone> Network<M> {
             if !established {
                 return;
             }
-            // Some of what is under way arrives first.
+            // A random number of the frames in flight still arrive before the reset.
             let kept = self.rng.index(direction.queue.len() + 1);
             direction.queue.truncate(kept);
             direction.bytes = direction.queue.iter().map(item_bytes).sum();
@@ -413,7 +415,7 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// Sends a message that may be lost or late, and doubled if its transport may do that.
+    /// Sends a connectionless message, which may be lost or delayed. With `may_double`, it may also be duplicated.
     pub fn message(&mut self, now: Time, (from, to): (Process, Process), message: M, may_double: bool) {
         if self.rng.permille(self.options.loss_permille) {
             self.counts.lost += 1;

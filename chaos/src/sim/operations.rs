@@ -63,7 +63,8 @@ impl World {
         self.deliver(Process::Operator, Input::Operator(request))
     }
 
-    /// Adds a node with an empty device. If none is left to add, a seed about space changes a weight instead.
+    /// Adds a node with an empty device. If no node is left to add and the seed tests space balancing, changes the
+    /// weight of a device instead.
     pub(super) fn add_node(&mut self) -> Result<(), Violation> {
         match self.losses.to_come.pop_first() {
             Some(node) => {
@@ -106,7 +107,8 @@ mod tests {
     use crate::sim::swarm::Scenario;
     use crate::sim::trace::Keep;
 
-    /// Returns a seed with three nodes, and a fourth that the operator adds. Drains are its only other faults.
+    /// Returns the options of a seed with three nodes, and a fourth that the operator adds. Drains are its only other
+    /// faults.
     fn with_an_operator(seed: u64) -> Options {
         let weights = FaultKind::ALL.map(|kind| u32::from(kind.is_operation()));
         let mut options = Options {

@@ -18,8 +18,8 @@ use super::swarm::{Draw, Feature, Overrides, Part, Scenario};
 /// A new volume gets one group for each multiple of this size in bytes.
 pub(super) const BYTES_PER_GROUP: u64 = 16 << 30;
 
-/// The extra region (first block and count) in seeds with full devices. It is so large that some writes always need new
-/// space.
+/// An additional range of blocks (first block and count) that guests use in seeds with full devices. It is so large
+/// that some writes always hit unwritten blocks, and so need new space.
 pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 
 /// Configuration and workload of one simulated volume.
@@ -27,7 +27,7 @@ pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 pub struct VolumeOptions {
     /// Size of the volume in bytes, which determines its number of groups.
     pub bytes: u64,
-    /// Whether the volume's first groups are full, so that a growth adds more groups.
+    /// Whether the volume's initial groups are at their maximum size, so that growing the volume adds groups.
     pub gains_groups: bool,
     /// The runs of blocks that guests use, as first block and count. They cross the borders of chunks and groups.
     pub regions: Vec<(u64, u64)>,
@@ -97,7 +97,7 @@ pub struct FaultOptions {
     pub weights: [u32; FaultKind::COUNT],
 }
 
-/// The fate of the volumes after the final read. In every case the cluster must restore all replicas.
+/// What happens to the volumes after the final read of a seed. In every case the cluster must restore all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
     /// The holders keep their volumes.
@@ -135,7 +135,8 @@ pub struct Options {
     pub metas: u8,
     /// Number of storage nodes. Each has one device.
     pub nodes: u8,
-    /// Number of the last nodes that are absent at the start. The operator adds them later.
+    /// Number of nodes that are absent at the start, so that the operator can add them later. They are included in
+    /// `nodes`, and have the highest indexes.
     pub late_nodes: u8,
     /// Number of clients.
     pub clients: u8,
@@ -143,13 +144,13 @@ pub struct Options {
     pub volumes: Vec<VolumeOptions>,
     /// Whether the components get very small limits, so that a short run reaches them.
     pub tiny_limits: bool,
-    /// Whether nodes run on the model of a store in place of production's.
+    /// Whether nodes use the simple in-memory `ModelStore` in place of the production store.
     pub model_store: bool,
     /// Duration of the phase with load and faults.
     pub faulty: Duration,
     /// Maximum number of operations in the phase with load and faults.
     pub ops_max: u32,
-    /// Acknowledged writes whose durability on a quorum is checked at once, per thousand.
+    /// Writes that are checked to be durable on a quorum at the moment of their acknowledgement, per thousand.
     pub probe_permille: u32,
     /// Maximum drift of each process's clock, in millionths.
     pub drift_ppm: u64,
@@ -159,13 +160,15 @@ pub struct Options {
     pub disk: DiskOptions,
     /// Frequency, duration and mix of the faults.
     pub faults: FaultOptions,
-    /// Only one node is ever at fault, so that no I/O may wait for long.
+    /// Whether only one node is ever faulty. The seed then also checks that no I/O waits for long.
     pub single_fault: bool,
-    /// Whether dirty maps overflow easily. Each fault then waits until the maps of two healthy members have overflowed.
+    /// Whether the dirty maps (the holder's lists of the blocks that each member lacks) are tiny. Each fault then waits
+    /// until the maps of two healthy members have overflowed.
     pub overflows: bool,
     /// Whether devices are lost permanently, so that their replicas must be rebuilt elsewhere.
     pub loss: bool,
-    /// With `loss`: whether a device may be lost at any moment, above all while another member is being ejected.
+    /// With `loss`: whether a device may also be lost while its groups are changing, especially while another member is
+    /// being ejected.
     pub race: bool,
     /// Number of racks over which replicas are spread. With zero, they are spread over hosts.
     pub racks: u8,
@@ -173,21 +176,23 @@ pub struct Options {
     pub rebuild_after: Duration,
     /// What happens to the volumes after the final read.
     pub ending: Ending,
-    /// The device of one node is faulty: in the scenario `corruption`, or by a feature of `bad_disk`.
+    /// Whether one node has a disk that silently corrupts or loses data. The scenario `corruption` and the features of
+    /// the module `bad_disk` set this.
     pub rot: bool,
     /// Number of times that all metadata is lost and recovered.
     pub recoveries: u8,
-    /// Guests have names, and come back when their clients restart.
+    /// Whether guests have names. Named guests are subject to guest fencing, and reconnect when their clients restart.
     pub names: bool,
-    /// Guests use vhost-user: the target of a migration needs the handover of its source (D6).
+    /// Whether guests use vhost-user. The target of a migration then gets the disk only after the source has handed it
+    /// over (rule D6).
     pub vhost: bool,
-    /// Most guests are block devices (D7, D8).
+    /// Whether most guests are block devices of a host (rules D7 and D8).
     pub devices: bool,
-    /// The cluster is upgraded to the test-only feature level under load.
+    /// Whether the cluster is upgraded to the test-only feature level under load.
     pub upgrade: bool,
-    /// Whether a hostile holder and a hostile node work beside the guests.
+    /// Whether a compromised client and a compromised node attack the cluster while the guests run.
     pub hostile: bool,
-    /// Whether a host is cloned, so that a twin claims a device.
+    /// Whether a node's host is cloned, so that a second process (the twin) tries to register the same device.
     pub twins: bool,
     /// Whether disks grow.
     pub disks_grow: bool,
@@ -195,21 +200,22 @@ pub struct Options {
     pub compression: Option<CompressionOptions>,
     /// Whether the operator changes the number of replicas of volumes.
     pub changes_replicas: bool,
-    /// The volume is far larger than the devices' memory, and the costs of faults are counted.
+    /// Whether the seed tests scale: the volume's index is far larger than the devices' memory, and the frames and disk
+    /// reads that each fault causes are counted.
     pub size: bool,
-    /// Whether the seed is about schedules, the trash and expiry.
+    /// Whether the seed tests snapshot and backup schedules, the trash, and the expiry of snapshots.
     pub schedules: bool,
-    /// With `schedules`: whether the seed is about start times and retention by the calendar instead.
+    /// With `schedules`: whether the seed runs the variant that tests start times and calendar-based retention.
     pub calendar: bool,
-    /// With `schedules`: whether the seed is about backups of several volumes as one set instead.
+    /// With `schedules`: whether the seed runs the variant that tests backups of several volumes as one set.
     pub sets: bool,
-    /// Whether the seed is about remote hosts.
+    /// Whether remote hosts (NVMe initiators) use the volume in place of ordinary guests.
     pub initiators: bool,
-    /// Volumes have limits, floors and weights.
+    /// The kind of quality-of-service test (rate limits, guaranteed rates and weights) that the seed runs, if any.
     pub qos: Option<QosLoad>,
-    /// In a seed about space: the sizes that nodes report.
+    /// The fictitious replica sizes and device capacities that nodes report, in a seed that tests space balancing.
     pub sizes: Option<Sizes>,
-    /// Users work with snapshots, clones and rollbacks.
+    /// Whether simulated users work with snapshots, clones and rollbacks.
     pub snapshots: bool,
     /// The snapshot operations that users concentrate on.
     pub focus: Focus,
@@ -223,7 +229,7 @@ impl Options {
         Options::with_focus(seed, overrides, None)
     }
 
-    /// Like [`new`](Self::new), and `focus` overrides what the users of snapshots concentrate on.
+    /// Like [`new`](Self::new), but `focus`, if given, replaces the seed's random choice of snapshot workload.
     pub(super) fn with_focus(seed: u64, overrides: &Overrides, focus: Option<Focus>) -> Options {
         use Focus::{Clones, Instants, Merges, Mixed, Rollbacks};
         let mut options = Options::of_cluster(seed, overrides.draw(seed));
@@ -311,7 +317,8 @@ impl Options {
             S::SingleFault => self.use_single_fault(rng),
             S::Corruption => (self.rot, self.faults) = (true, rot_faults(rng)),
             S::DeviceLoss | S::RacingLoss => self.lose(rng),
-            // The remaining scenarios prescribe their volumes.
+            // The remaining scenarios configure their own volumes, so they skip the pacing and the choice of replicas
+            // below.
             S::MissedRepair | S::HeldWrite | S::LateWitness | S::LostStandIn => return self.use_script(rng),
             S::Overflows => return self.use_overflows(rng),
             S::Size => return self.use_size(),
@@ -350,7 +357,7 @@ impl Options {
             Feature::DiskGrowth => self.disks_grow = true,
             Feature::ReplicaChanges => self.change_replicas(),
             Feature::Upgrade => self.upgrade = true,
-            // The set-up of the cluster and the users of snapshots look these up in the draw.
+            // These features have no field in `Options`. The code that implements them tests `draw` directly.
             Feature::MissingReplica | Feature::Scrub | Feature::Locks => {}
             Feature::LastingPartition => self.use_lasting_partition(),
         }
@@ -369,7 +376,8 @@ impl Options {
         self.pace();
     }
 
-    /// Runs plays of one kind on one volume with three replicas, with a sound network and no other fault.
+    /// Configures a seed that repeats one scripted fault sequence (see `split`) on one volume with three replicas. The
+    /// network is reliable, and the scenario adds no other fault.
     fn use_script(&mut self, rng: &mut Rng) {
         self.split_holders(rng);
         self.nodes = 3;
@@ -378,7 +386,7 @@ impl Options {
         self.volumes.truncate(1);
         self.volumes[0].allow_single_replica = false;
         if self.draw.scenario == Scenario::LostStandIn {
-            // The play waits long for an answer. Its guests must not run out of operations meanwhile.
+            // This script has waits of up to 20 s, during which the guests must not reach the limit on operations.
             (self.faulty, self.ops_max) = (Duration::from_secs(40), 50_000);
         }
     }
@@ -388,8 +396,9 @@ impl Options {
         self.calm_network();
     }
 
-    /// Returns the nodes that count as silent while the volumes are created. With `MissingReplica` only a write quorum
-    /// is left, so that the faults meet volumes that lack a replica.
+    /// Returns the nodes that the operator declares unresponsive when it creates the volumes. With the feature
+    /// `MissingReplica` only a write quorum of nodes is left, so that volumes start without all their replicas.
+    /// Otherwise the range is empty.
     pub fn silent_at_creation(&self) -> std::ops::Range<u8> {
         let is_chosen = self.draw.has(Feature::MissingReplica);
         let quorum = self.volumes.iter().map(|volume| volume.write_quorum).max();
@@ -405,12 +414,13 @@ impl Options {
         }
     }
 
-    /// Whether any faults are drawn.
+    /// Whether any kind of fault has a weight above zero, so that the seed injects random faults.
     pub(super) fn has_faults(&self) -> bool {
         self.faults.weights.iter().any(|weight| *weight > 0)
     }
 
-    /// All metadata is lost one to three times. If the seed has no other fault, no guest may get any error.
+    /// Configures a seed in which all metadata is lost and recovered one to three times. If the seed has no other
+    /// fault, guests must keep working through each recovery.
     fn lose_metadata(&mut self) {
         self.recoveries = *Rng::stream(self.seed, "recovery-options").pick(&[1, 1, 1, 1, 2, 2, 3]);
         self.faulty = self.faulty.min(Duration::from_secs(8));
@@ -429,7 +439,8 @@ impl Options {
         self.faulty = self.faulty.max(Duration::from_secs(25));
         self.faults.interval *= 2;
         self.pace();
-        // Followers and zombies work beside the guest that the pace is for.
+        // Halve each guest's rate. `pace` assumes one guest per volume, but migration targets and superseded guests use
+        // up operations too.
         self.volumes.iter_mut().for_each(|volume| volume.think *= 2);
     }
 
@@ -443,13 +454,13 @@ impl Options {
     fn use_snapshots(&mut self) {
         use Focus::{Instants, Merges, Mixed};
         self.snapshots = true;
-        // Remote hosts prescribe their volume.
+        // A seed with remote hosts keeps the volume that its scenario has configured.
         if self.focus != Mixed && !self.initiators {
             let mut volume = self.volumes[0].clone();
             (volume.bytes, volume.blocks_max) = (CHUNK_BYTES * 17 / 16, volume.blocks_max.min(3));
             volume.regions = vec![(0, 12), (u64::from(BLOCKS_PER_CHUNK) - 3, 6)];
             if self.focus == Merges {
-                // Removing so many index pages takes several batches.
+                // Spread the data over many index pages, so that deleting a snapshot takes several batches.
                 volume.regions.extend((1..=8).map(|mebibytes| (mebibytes * 256, 2)));
             }
             self.volumes = vec![volume; if self.focus == Instants { 2 } else { 1 }];
@@ -458,7 +469,8 @@ impl Options {
         self.pace();
     }
 
-    /// Devices have unequal sizes. An operator adds, weights and drains them, unless the seed has no faults.
+    /// Configures a seed that tests space balancing with devices of unequal size. If the seed has faults, the operator
+    /// also adds, reweights and drains devices.
     fn use_space(&mut self) {
         let rng = &mut Rng::stream(self.seed, "space");
         let groups = std::array::from_fn(|at| {
@@ -476,7 +488,7 @@ impl Options {
             let more = u8::from(self.nodes < 6);
             (self.nodes, self.late_nodes) = (self.nodes + more, self.late_nodes + more);
             self.add_faults(FaultKind::is_operation);
-            // Balancing begins when devices have been up for 10 s.
+            // The leader begins to balance only when devices have been up for 10 s, so the faults must last longer.
             self.faulty = self.faulty.max(Duration::from_secs(30));
             self.faults.interval *= 3;
             self.pace();
@@ -489,13 +501,14 @@ impl Options {
         if self.racks > 0 { nodes.min(self.racks) } else { nodes }
     }
 
-    /// Returns the lowest number of replicas. Nothing is promised about the only replica on a device that is lost or
-    /// corrupts data.
+    /// Returns the lowest number of replicas that a volume may have in this seed. Seeds that lose or corrupt a device
+    /// need two, because Cairn promises nothing if that device has the only replica.
     pub(super) fn copies_min(&self) -> u8 {
         if self.loss || self.rot { 2 } else { 1 }
     }
 
-    /// Draws the replicas of each volume. Most keep three, and the others get any number that the initial nodes allow.
+    /// Draws the number of replicas and the write quorum of each volume. Volumes most often keep three replicas or get
+    /// two. A few get the minimum, or up to five.
     fn choose_copies(&mut self) {
         let rng = &mut Rng::stream(self.seed, "copies");
         let places = self.places();
@@ -504,8 +517,8 @@ impl Options {
             match rng.below(20) {
                 0..7 => {
                     volume.set_copies(2);
-                    // A write on a single replica could be lost with the next device, unless losses wait until it is
-                    // copied.
+                    // Allow writes to a single replica only if each device loss waits until all groups have all their
+                    // replicas again. Otherwise the next loss could destroy the only copy of a write.
                     volume.allow_single_replica |= self.loss && !self.race && rng.permille(250);
                 }
                 7 => volume.set_copies(least),
@@ -638,7 +651,7 @@ fn disk(rng: &mut Rng) -> DiskOptions {
 }
 
 fn faults(rng: &mut Rng, calm: bool) -> FaultOptions {
-    // Swarm testing: each seed leaves out many kinds of fault, so that the others meet undisturbed.
+    // Swarm testing: a seed often omits many kinds of fault, so that these do not mask combinations of the others.
     let keep = *rng.pick(&[200, 500, 1000]);
     let mut weights = FaultKind::ALL.map(|kind| match !kind.is_apart() && rng.permille(keep) && !kind.is_harm() {
         true => kind.weight(),

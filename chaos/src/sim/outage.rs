@@ -1,7 +1,7 @@
 //! Power cuts of many hosts that begin while a node lags, and after which a node returns late.
 //!
-//! The members that return first then differ most from the one that is missing. If the seed has a faulty disk, it fails
-//! at that moment. Random faults rarely coincide like this, but a real power cut makes them.
+//! The members that return first then differ most from the one that is missing. If the seed has a faulty disk, that
+//! disk fails during the power cut. Random faults rarely coincide like this, but in a real power cut they do.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use super::swarm::{Feature, Scenario};
 use super::world::World;
 use crate::checker::history::OpKind;
 
-/// Time within which the hosts that are not late start.
+/// Maximum time that a host takes to boot once its power is back.
 const BOOT_MAX: Duration = Duration::from_millis(500);
-/// Number of its last writes that a guest reads when it boots.
+/// Number of a volume's latest writes that its guest reads back after the power cut.
 const BOOT_READS: usize = 4;
 
 /// The steps of an outage after its beginning.
@@ -27,7 +27,7 @@ const BOOT_READS: usize = 4;
 pub(super) enum Step {
     /// The node of the faulty disk restarts, so that the metadata servers record its commit count.
     Register,
-    /// The guests write, and submit all else that they may.
+    /// Each guest submits a write and fills its queue, so that I/O is in flight at the power cut.
     Burst,
     /// The power fails.
     Cut,
@@ -36,9 +36,9 @@ pub(super) enum Step {
 /// The state of the outages of one seed.
 pub(super) struct Outages {
     rng: Rng,
-    /// The nodes that were stopped for the outage that is about to come. Empty if none is.
+    /// The nodes that were frozen so that they lag at the coming power cut. Empty if no outage is in progress.
     lagging: Vec<u8>,
-    /// The operations with which the guests of each volume continue, before they draw their own again.
+    /// For each volume, the operations that its guests must submit before they return to their random workload.
     scripted: BTreeMap<usize, Vec<Plan>>,
 }
 
@@ -114,8 +114,8 @@ impl World {
                 }
                 let disk = self.options.disk;
                 let write = self.options.network.delay * 2 + disk.latency + disk.flush_latency;
-                // After an idle moment a device confirms its last batch. Damage to that batch is then no doubt (rule
-                // FD6).
+                // Sometimes pause before the power cut. An idle device confirms its last batch of writes, and then
+                // treats damage to that batch as corruption and not as a torn write (rule FD6).
                 let idle = Duration::from_millis(*self.outages.rng.pick(&[0, 0, 250]));
                 let pause = idle + self.outages.rng.span(write / 2, write * 4);
                 self.later(pause, Strike::Outage(Step::Cut));
@@ -131,7 +131,8 @@ impl World {
         let rng = &mut self.outages.rng;
         let late = (!candidates.is_empty()).then(|| Process::Node(*rng.pick(&candidates)));
         let absence = Duration::from_secs(*rng.pick(&[2, 8, 15, 25]));
-        // Some outages hit only the late node and the lagging ones. The others keep their watermarks (rule FD7).
+        // Some outages hit only the late node and the lagging ones. The other nodes then keep their watermarks, the
+        // in-memory record of which writes all members have (rule FD7).
         let hits_all = rng.permille(750);
         let (hits_clients, hits_meta) = (hits_all && rng.permille(850), hits_all && rng.permille(400));
         self.note(format_args!("the power fails, and {late:?} returns after {absence:?}"));
@@ -147,7 +148,8 @@ impl World {
         }
         self.fail_disk_with_power();
         self.plan_boot_reads();
-        // The metadata servers come last, because the fault of the disk depends on what they know.
+        // Power the metadata servers off last, because `revert_disk` chooses its image by the commit number that they
+        // have recorded.
         for index in (0..self.options.metas).filter(|_| hits_meta) {
             self.power_off(Process::Meta(index), Duration::ZERO);
         }
@@ -187,7 +189,8 @@ impl World {
         }
     }
 
-    /// Returns the nodes that share a group with the node that may have a faulty disk, or else all other nodes.
+    /// Returns the healthy nodes that are members of one group together with the node that may have a faulty disk. If
+    /// there is no such group, returns all other nodes that are present.
     fn sound_nodes(&self) -> Vec<u8> {
         let faulty = self.setup.device(self.victim());
         let mut groups = self

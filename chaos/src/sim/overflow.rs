@@ -1,5 +1,6 @@
-//! Seeds in which a node fails while the dirty maps of the other two members have overflowed (rule 75). That state is
-//! short, so faults at random times rarely meet it.
+//! Seeds in which a node fails while the dirty maps of the other two members have overflowed (rule 75). A dirty map
+//! lists the blocks that a member lacks, and after an overflow it lists whole chunks. That state is short, so faults at
+//! random times rarely meet it.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use cairn_testkit::rng::Rng;
 use super::options::Options;
 use super::world::World;
 
-/// Interval at which a fault that is due checks the dirty maps.
+/// Interval at which the next fault checks whether the dirty maps have overflowed, while it waits for that.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Options {
@@ -18,7 +19,8 @@ impl Options {
     pub(super) fn use_overflows(&mut self, rng: &mut Rng) {
         self.use_single_fault(rng);
         (self.nodes, self.overflows, self.tiny_limits) = (3, true, true);
-        // A fault must outlast the bound on the time of an operation.
+        // A fault must last longer than the latency bound of `check_waits`. Otherwise I/O that waits for the faulty
+        // node would go unnoticed.
         (self.faulty, self.faults.span) = (Duration::from_secs(10), Duration::from_secs(20));
         // A member falls behind if many writes are in flight and its latency varies.
         self.network.delay = Duration::from_millis(2);

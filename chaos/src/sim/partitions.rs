@@ -1,7 +1,7 @@
 //! Lasting one-way partitions, and the promises about them (rules NP1 to NP5).
 //!
-//! Random faults end within seconds, and the leader acts on a failing path only after longer. So some seeds cut paths
-//! in a phase of their own, when the cluster is healthy and its guests are idle.
+//! Random faults end within seconds, which is too short for the leader to act on a failing network path. So some seeds
+//! cut paths in a separate final phase, when the cluster is healthy and its guests are idle.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,12 +19,13 @@ use super::swarm::Feature;
 use super::world::{SessionPhase, World};
 use crate::checker::history::Violation;
 
-/// Virtual time in which the status must name a failing path. It covers a full rotation of a node's checks.
+/// Virtual time in which the health status must name a failing network path. It is long enough for a node to check each
+/// of its paths once.
 const REPORT_BOUND: Duration = Duration::from_secs(70);
-/// Virtual time in which a replica must have left an unreachable node, and for which a wrong move is awaited.
-/// It includes `REBUILD_AFTER_MAX`.
+/// Virtual time in which a replica must move off an unreachable node. The checks also watch for this long that no wrong
+/// move happens. It includes `REBUILD_AFTER_MAX`.
 const MOVE_BOUND: Duration = Duration::from_secs(90);
-/// The setting `rebuild-after` at the most, unless a faulty disk needs a longer one.
+/// Upper limit on the setting `rebuild-after` in these seeds, unless a faulty disk needs a longer one.
 const REBUILD_AFTER_MAX: Duration = Duration::from_secs(10);
 /// Virtual time in which a client replaces the connections that it has lost.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -59,23 +60,24 @@ impl Partition {
 
 impl Options {
     pub(super) fn use_lasting_partition(&mut self) {
-        // The replica must move within the seed.
+        // Shorten `rebuild-after`, so that an unreachable replica moves within `MOVE_BOUND`.
         self.rebuild_after = self.rebuild_after.min(REBUILD_AFTER_MAX);
-        // Only a volume without a holder gets a repair worker.
+        // `NodeCutOff` tests the choice of a repair worker, and only a volume without a holder gets one.
         if Partition::of(self) == Some(Partition::NodeCutOff) && self.ending == Ending::Held {
             self.ending = Ending::Released;
         }
     }
 }
 
-/// A healthy group with an idle guest, and the member whose paths are cut.
+/// The target of a partition: a healthy group, the idle client that holds it, and the member whose paths are cut.
 struct Subject {
     group: GroupId,
     client: Process,
     node: u8,
     /// The nodes that could take the replica of `node`.
     spares: Vec<u8>,
-    /// Whether the packets towards the far end are lost, or those that return.
+    /// The direction of the cut: whether packets from the cut-off client or node are lost (true), or packets to it
+    /// (false).
     is_outbound: bool,
 }
 
@@ -105,7 +107,8 @@ impl World {
 
     fn partition_subject(&self) -> Option<Subject> {
         let state = self.newest_state()?;
-        // A single replica has no substitute, and its node is the only one that can repair it.
+        // Skip clusters that have a volume with one replica: that replica can't be rebuilt from another, and only its
+        // own node can repair it.
         let is_healthy = state.unhealthy_groups().is_empty() && state.volumes().values().all(|it| it.replicas > 1);
         let is_sound = |node: u8| {
             let device = state.devices().get(&self.setup.device(node));
@@ -154,7 +157,7 @@ impl World {
         self.group_of(subject).listed_devices().any(|it| *it == device)
     }
 
-    /// Lets up to `bound` pass until `is_done`. Returns whether it is.
+    /// Runs the simulation until `is_done` holds, for at most `bound`. Returns whether it holds.
     fn pass_until(&mut self, bound: Duration, is_done: impl Fn(&World) -> bool) -> Result<bool, Violation> {
         let end = self.now() + bound;
         while !is_done(self) && self.now() < end {
@@ -163,7 +166,8 @@ impl World {
         Ok(is_done(self))
     }
 
-    /// Waits for a problem that names `near`, and the node `far` with its address.
+    /// Waits until the health status reports a failing path between the process named `near` and the node `far`, with
+    /// the address of `far`. Fails after `REPORT_BOUND`.
     fn await_path_problem(&mut self, near: &str, far: u8) -> Result<(), Violation> {
         let far = Process::Node(far);
         let names = [near.to_string(), format!("`{far}`"), address_of(far)];
@@ -212,7 +216,8 @@ impl World {
     }
 
     fn cut_client_off(&mut self, subject: &Subject) -> Result<(), Violation> {
-        // New connections test their paths at the same time. Otherwise one path could rightly seem to fail alone.
+        // Reset the client's connections first, so that all of them test their paths at the same time. Otherwise one
+        // path could fail before the others, and the leader would rightly move that replica.
         self.net.reset_all_of(self.now(), subject.client);
         self.collect_network();
         self.pass(RECONNECT_DELAY)?;
@@ -236,11 +241,13 @@ impl World {
         }
 
         self.await_path_problem(&format!("`{}`", Process::Node(subject.node)), others[0])?;
-        // Rule NP5 needs the checks of all paths. They take longer than the `dead-after` of seeds with block devices.
+        // Rule NP5 applies only once the node has checked all its paths. That takes longer than the short `dead-after`
+        // of seeds with block devices, so wait for it.
         if self.options.devices {
             self.pass(REPORT_BOUND)?;
         }
-        // The volumes of a dead client need a repair worker, and only the other nodes can be one.
+        // Kill all clients, so that their volumes need a repair worker. The leader must choose a node that is not cut
+        // off.
         for client in 0..self.options.clients {
             self.kill(Process::Client(client), false);
         }

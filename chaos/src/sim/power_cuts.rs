@@ -20,13 +20,14 @@ use crate::batch::Tally;
 use crate::checker::history::Violation;
 
 const PROMISE: &str = "a power cut needs no operator, and is no loss";
-/// The cluster's `rebuild-after`, which bounds each wait. It is shorter than in production to save CPU time.
+/// The cluster setting `rebuild-after`, which limits how long a group waits for a missing device. It is shorter than in
+/// production to save CPU time.
 pub const REBUILD_AFTER: Duration = Duration::from_secs(30);
 /// Time within which the hosts boot.
 const BOOT_MAX: Duration = Duration::from_secs(2);
 /// Time after the boot within which all reads must have ended.
 const READ_BOUND: Duration = Duration::from_secs(90);
-/// The problems that report a loss.
+/// The health problems that indicate lost or damaged data. None may appear after an ordinary power cut.
 const LOSSES: [ProblemCode; 5] = [
     ProblemCode::WritesMissing,
     ProblemCode::NewerReplica,
@@ -49,7 +50,8 @@ pub struct Outcome {
 /// The results of many power cuts.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
-    /// The cuts after which all hosts have returned, and those after which one has stayed away.
+    /// The results of the power cuts after which all hosts returned (index 0), and of those after which one host stayed
+    /// down (index 1).
     pub by_absence: [Counts; 2],
     /// The cuts that have broken a promise.
     pub failed: Vec<Report>,
@@ -62,7 +64,7 @@ pub struct Counts {
     pub cuts: u64,
     /// The number of power cuts that have torn a write on some device.
     pub torn: u64,
-    /// The volumes in all of these clusters.
+    /// The total number of volumes in the clusters that lost power.
     pub volumes: u64,
     /// The number of volumes for which the leader has reported a wait for a device.
     pub volumes_waited: u64,
@@ -131,7 +133,8 @@ impl World {
         self.collect_network();
         let operations = rng.within(50, 150) as usize;
         self.run_until(READ_BOUND, |world| world.history.ops().len() >= operations)?;
-        // The next operation has only just begun, so the power fails a little later.
+        // The last operation has only just been submitted. Wait a moment, so that the power can fail while it is being
+        // written.
         self.pass(rng.span(
             Duration::ZERO,
             self.options.disk.latency + self.options.disk.flush_latency,
@@ -171,7 +174,7 @@ impl World {
             self.check_no_loss_reported()?;
             let took = self.now().saturating_since(began);
             if unread.is_empty() && self.guest_health.oldest_request().is_none() {
-                // A loss would be reported with the next heartbeat.
+                // Wait for more heartbeats, with which the nodes would report a loss.
                 self.pass(Duration::from_secs(3))?;
                 return self.check_no_loss_reported().map(|()| took);
             }

@@ -15,9 +15,10 @@ use super::world::World;
 use crate::checker::history::{Op, OpKind, OpNumber, Violation};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_of};
 
-/// The copy of a node's device that was probed last.
+/// A copy of a node's device from the last durability check. It is kept so that the next check need not open an
+/// unchanged device again.
 pub(super) struct ProbedDevice {
-    /// The copy as the power cut left it, before the store wrote to it.
+    /// The disk image as the simulated power cut left it, before opening the store modified it.
     image: MemoryDevice,
     opened: Inspected,
 }
@@ -40,7 +41,8 @@ impl World {
         } else {
             usize::from(volume.replicas - volume.write_quorum + 1)
         };
-        // A recovery that accepts a loss can leave a group with one member, which serves reads alone (rule 6).
+        // A metadata recovery that accepts a loss can leave a group with one member, which serves reads alone (rule 6).
+        // So require no more devices than the smallest in-sync set has.
         let groups = self.meta_states().flat_map(|(_, state)| state.groups_of(id));
         let members = groups.map(|(_, group)| group.in_sync.len().max(1));
         let quorum = members.fold(quorum, usize::min);
@@ -64,7 +66,8 @@ impl World {
         Err(self.broken("a generation that is served is durable", words))
     }
 
-    /// Whether `intact` devices are enough for `quorum`, if `harmed` others have lost their copy to a fault.
+    /// Whether a write or a seal is durable on `quorum` devices. `intact` devices have it. The `harmed` ones, from
+    /// which an injected fault has removed it, count too, and so does a destroyed member of `volume`.
     fn is_quorum(&self, volume: VolumeId, intact: usize, harmed: usize, quorum: usize) -> bool {
         let destroyed = self.replicas_lost(volume);
         intact >= quorum
@@ -95,7 +98,8 @@ impl World {
     fn probed_device(&mut self, node: u8) -> Result<Option<&mut Inspected>, Violation> {
         let image = self.power_cut_image(node);
         let probed = match self.probed_devices.remove(&node) {
-            // The model of a store keeps its state outside the device.
+            // Reuse only a production store. The model store keeps its state outside the disk image, so an equal image
+            // does not mean an equal state.
             Some(last) if matches!(last.opened, Inspected::Device(_)) && last.image.has_same_content(&image) => {
                 Some(last)
             }
@@ -164,7 +168,8 @@ impl World {
             if in_sync.contains(&node) {
                 match covers {
                     Some((_, Ok(()))) => has += 1,
-                    // The device stored the write, and the simulator damaged it before the last member responded.
+                    // A member without the write still counts if an injected fault may have destroyed its copy before
+                    // the acknowledgement.
                     _ => harmed += usize::from(self.has_rotted(node, op, block) || self.has_broken_log(node)),
                 }
             }
@@ -202,8 +207,8 @@ impl World {
         )
     }
 
-    /// Checks that `content` is what `op` wrote to `block`, or what a write may have replaced it with that had not
-    /// ended before `op` began.
+    /// Checks that `content` has the data that `op` wrote to `block`. A sector may instead have the data of a
+    /// concurrent or later operation, which may have overwritten it.
     pub(super) fn covers(&self, op: &Op, block: u64, content: &Bytes) -> Result<(), String> {
         let first = block * SECTORS_PER_BLOCK as u64;
         for (i, number) in (first..).take(SECTORS_PER_BLOCK).enumerate() {

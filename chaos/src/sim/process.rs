@@ -16,11 +16,12 @@ pub enum Process {
     /// The repair worker of a node. In production it is a part of the node's process. Here it ends with that process,
     /// but can also fail alone.
     RepairWorker(u8),
-    /// A process that executes backup jobs. Only seeds about schedules have any.
+    /// A process that executes backup jobs. Only seeds that test schedules have movers.
     Mover(u8),
-    /// A second node process on a copy of a device. Only seeds with twins have one.
+    /// A second node process, which runs on a cloned host and claims the original's device. Only seeds with the feature
+    /// `twins` have one.
     Twin,
-    /// The operator, who sets the cluster up and is never at fault.
+    /// The operator, who sets the cluster up. No fault is injected into this process.
     Operator,
 }
 

@@ -1,5 +1,6 @@
-//! Seeds that test quality of service: limits, floors and weights (rules Q1 to Q3). In some, four guests saturate one
-//! device and their throughput is measured. In others, volumes have limits while the usual faults occur.
+//! Seeds that test quality of service: rate limits, guaranteed rates (floors) and weights (rules Q1 to Q3). In some
+//! seeds, four guests saturate one device and their throughput is measured. In others, volumes have limits while the
+//! usual faults occur.
 
 use std::time::Duration;
 
@@ -14,11 +15,13 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The client that ignores its limits, and keeps the deepest queue.
+/// The index of the client that ignores its rate limit, and has the most requests in flight.
 pub(super) const GREEDY: u8 = 2;
-/// The queue depths of the guests: one with a floor, one with a weight, the greedy one, and one with a limit.
+/// The queue depths of the four guests: one with a guaranteed rate, one with a high weight, one that ignores its limit,
+/// and one that obeys its limit.
 const DEPTHS: [usize; 4] = [64, 96, 160, 12];
-/// Time before the measurement, in which the device's queue depth adapts and the bursts end.
+/// Time before throughput is measured. In this time the device's queue depth adapts, and the guests use up their burst
+/// allowance.
 const WARM_UP: Duration = Duration::from_secs(4);
 const MEASURED: Duration = Duration::from_secs(4);
 
@@ -27,7 +30,7 @@ const MEASURED: Duration = Duration::from_secs(4);
 pub enum QosLoad {
     /// Guests saturate one device.
     Saturated,
-    /// Volumes get limits, and the seed is as usual otherwise.
+    /// Volumes get random rate limits, and the seed runs its usual workload and faults.
     WithFaults,
 }
 

@@ -1,8 +1,9 @@
 //! Seeds in which the operator changes the number of replicas of volumes, beside the seed's other faults (rules RC1 to
 //! RC5).
 //!
-//! The checkers judge such a volume by the lowest values that were ever requested for it. The durability probe also
-//! uses the quorum that the metadata servers rely on at that moment.
+//! The checkers hold such a volume to the lowest number of replicas and the lowest write quorum that were ever
+//! requested for it. The durability check in `probe` also uses the quorum that the metadata servers rely on at that
+//! moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,13 +27,15 @@ use super::swarm::Feature;
 use super::world::{Event, World};
 use crate::checker::history::Violation;
 
-/// Virtual time in which a change must finish once everything has healed. A dead holder is given a minute first.
+/// Virtual time in which a change of the number of replicas must finish once all faults have ended. It includes the
+/// minute for which the leader waits for a dead holder.
 const FINISH_BOUND: Duration = Duration::from_secs(480);
 /// Virtual time after which no request of the operator is in flight any more.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(10);
-/// Time within which a lock follows a request, in a seed with locks (rule RC7).
+/// Maximum time from a request to change the replicas until a user locks a snapshot, in a seed with locks. The lock
+/// must cancel a reduction that is in progress (rule RC7).
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Time within which the loss of a device may follow a request, in a seed that loses devices.
+/// Maximum time from a request to change the replicas until the loss of a device that is aimed at that change.
 const LOSS_DELAY_MAX: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_secs(1);
 
@@ -41,7 +44,8 @@ pub(super) struct Changes {
     rng: Rng,
     /// The highest write quorum that each changed volume may have had.
     highest_quorum: BTreeMap<VolumeId, u8>,
-    /// The first redundancy of each changed volume, and each requested one with the time of its request.
+    /// For each changed volume: its initial replicas and write quorum, and then each requested setting with the time of
+    /// its request.
     requests: BTreeMap<VolumeId, Vec<(Time, Redundancy)>>,
 }
 
@@ -77,7 +81,8 @@ impl Changes {
 impl Options {
     pub(super) fn change_replicas(&mut self) {
         self.changes_replicas = true;
-        // A holder learns of each step of a change with its next report, so a change takes seconds.
+        // A change takes seconds, because a holder learns of each step only with its next periodic report. So extend
+        // the phase with faults.
         let longer = Duration::from_secs(20);
         if self.faulty < longer && self.recoveries == 0 {
             self.faulty = longer;
@@ -114,7 +119,8 @@ impl World {
         let most = self.options.nodes.clamp(least, 5);
         let replicas = rng.within(least.into(), most.into()) as u8;
         let mut target = Redundancy::majority(replicas);
-        // A group that needs all its members can't go on after a loss, unless there is a spare.
+        // Require all replicas for a write only in seeds that lose no devices. After a loss, such a group could not
+        // continue without a spare.
         if !self.options.loss && rng.permille(100) {
             target.write_quorum = replicas;
         }
@@ -145,7 +151,8 @@ impl World {
         self.request_redundancy(volume, target)
     }
 
-    /// Tries to lose a device. Random losses rarely hit a change, because a group can seldom bear one then.
+    /// Tries to lose a device while the number of replicas changes. Random losses rarely hit that period, because
+    /// `can_lose` seldom allows one then.
     pub(super) fn lose_during_change(&mut self) -> Result<(), Violation> {
         let kinds = [FaultKind::Wiped, FaultKind::Replaced, FaultKind::NodeLost];
         let kind = *self.changes.rng.pick(&kinds);
@@ -202,7 +209,8 @@ impl World {
         }
     }
 
-    /// Waits until all changes have finished. The operator takes back those for which the cluster has no place.
+    /// Waits until all changes of the number of replicas have finished. The operator cancels those for which the
+    /// cluster has too few usable nodes.
     pub(super) fn finish_replica_changes(&mut self) -> Result<(), Violation> {
         if self.changes.highest_quorum.is_empty() {
             return Ok(());

@@ -12,9 +12,10 @@ use crate::checker::history::{OpKind, Violation};
 const ELECTION_BOUND: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Whether a session has a write under way whose quorum needs a device without room. Such a write waits if its
-    /// guest cannot see `ENOSPC`, if the leader expects room, or if something of the write may still show ("Full
-    /// devices" in proto/DESIGN.md). The guest's other operations may wait behind it.
+    /// Whether `session` has a write in flight that can't reach a quorum without a full device. Such a write may wait
+    /// instead of failing: if its guest can't be told `ENOSPC`, if the leader expects to free space, or if a part of
+    /// the write may still take effect ("Full devices" in proto/DESIGN.md). The guest's other operations may queue
+    /// behind it.
     pub(super) fn waits_for_room(&self, session: &Session) -> bool {
         let full = self.setup.full_nodes();
         let created = &self.volumes[session.volume].created;
@@ -47,9 +48,9 @@ impl World {
             .for_each(|node| self.fill(node, false));
     }
 
-    /// Frees the device that stayed full if a loss has left a group without its write quorum. That device may be the
-    /// only one that can stand in. Or it has the only replica, which then seems too large for any spare, because most
-    /// simulated nodes report only the usage of their whole device.
+    /// Gives the device that is still full free space again, if the loss of another device has left a group without a
+    /// write quorum. The full device may be the only possible substitute. Or it may hold the only replica, which then
+    /// seems too large for any spare, because most simulated nodes report only the usage of their whole device.
     pub(super) fn free_devices_for_lost_ones(&mut self) -> Result<(), Violation> {
         if self.setup.full_nodes().is_empty() || !(self.options.loss || self.setup.has_renewed()) {
             return Ok(());
@@ -68,8 +69,8 @@ impl World {
         Ok(())
     }
 
-    /// The device that stayed full has room again: from here on nothing waits for that, and all replicas must become
-    /// equal.
+    /// Gives the device that is still full free space again, and waits for all I/O. Reads everything again if a write
+    /// had been waiting for space.
     pub(super) fn free_devices(&mut self) -> Result<(), Violation> {
         if self.setup.full_nodes().is_empty() {
             return Ok(());

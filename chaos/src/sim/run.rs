@@ -29,22 +29,23 @@ use crate::checker::history::{Checked, Op, Violation};
 const SET_UP_BOUND: Duration = Duration::from_secs(60);
 /// Virtual time in which, after everything has healed, all I/O must complete.
 const COMPLETE_BOUND: Duration = Duration::from_secs(60);
-/// Further time for a clone that has waited for the dead holder of its origin. Meta needs a minute to be sure of a
-/// death.
+/// Additional time for the I/O of a clone whose origin volume is still attached by a dead client. The metadata servers
+/// need a minute to declare that client dead.
 const DISPLACED_BOUND: Duration = Duration::from_secs(20);
-/// Virtual time that an operation may take while only one node is at fault: a take-over waits for read grants and for
-/// the members that it will eject, and asks meta.
+/// Virtual time that an operation may take around an attach, in a seed in which only one node is faulty. A new holder
+/// must wait for old read grants to expire and for unresponsive members, and must call the metadata servers.
 const WAIT_BOUND: Duration = Duration::from_secs(5);
-/// Time that one faulty node may add to an operation outside an attach.
+/// Extra latency that one faulty node may add to an operation, unless the volume is being attached.
 const FAULT_DELAY_MAX: Duration = Duration::from_millis(100);
-/// Round trips with a durable write that one operation may need: it may queue behind others on its blocks, read before
-/// it writes, and meet latencies far above their mean.
+/// Number of durable-write round trips that count as the normal latency of one operation. The number is generous
+/// because an operation may queue behind others on its blocks, read before it writes, and meet slow outliers.
 const ROUND_TRIPS_MAX: u32 = 32;
 /// Maximum number of events in one simulation. More indicate an endless loop.
 const EVENTS_MAX: u64 = 20_000_000;
-/// Maximum number of bytes in flight in one direction of a connection. It exceeds what the limits of a peer allow.
+/// A seed fails if more bytes than this are queued in one direction of a connection. Flow control keeps a correct peer
+/// below it.
 const LINK_BYTES_MAX: usize = 80 << 20;
-/// Maximum number of scheduled events.
+/// A seed fails if more events than this are still scheduled at its end, which indicates a leak.
 const SCHEDULE_MAX: usize = 200_000;
 
 /// Result of running one seed.
@@ -64,7 +65,7 @@ pub struct Report {
     pub hash: u64,
 }
 
-/// Virtual time in which all fetches between nodes must end, once the faults have ended.
+/// Virtual time in which all block fetches from one node to another must end, once the faults have ended.
 const FETCHES_BOUND: Duration = Duration::from_secs(10);
 
 /// Statistics of one simulation.
@@ -82,7 +83,7 @@ pub struct Stats {
     pub sessions: u64,
     /// Number of frames that have arrived.
     pub frames: u64,
-    /// Number of repair and resync copies that have arrived from a coordinator.
+    /// Number of repair and resync copies that a node has received from the client that holds the volume.
     pub copies: u64,
     /// Number of repair and resync copies that went directly from node to node.
     pub fetched: u64,
@@ -92,13 +93,13 @@ pub struct Stats {
     pub snapshots: BTreeMap<&'static str, u64>,
     /// Counts of the work of compression, and of the faults injected into it.
     pub compression: BTreeMap<&'static str, u64>,
-    /// How often each coverage mark of production's code was reached.
+    /// How often each coverage mark (an instrumented branch of the production code) was reached.
     pub marks: BTreeMap<&'static str, u64>,
-    /// How often each excuse was used.
+    /// How often a checker accepted an apparent violation, by the name of the exception in `excuses`.
     pub excuses: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,
-    /// Number of acknowledged writes whose durability on a quorum was checked at once.
+    /// Number of writes that were checked to be durable on a quorum at the moment of their acknowledgement.
     pub probes: u64,
     /// Number of blocks whose history was checked.
     pub blocks: u64,
@@ -107,7 +108,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Returns the value of the counter `name`, whichever table has it.
+    /// Returns the value of the counter `name`, summed over the tables of faults, snapshots, compression, coverage
+    /// marks and excuses.
     pub fn count(&self, name: &str) -> u64 {
         let tables = [
             &self.faults,
@@ -167,7 +169,7 @@ pub(super) fn run_script(
     let words = options.to_string();
     let seed = options.seed;
     let draw = options.draw.clone();
-    // Drops the marks of whatever this thread has run before.
+    // Discard the coverage marks that earlier seeds have left on this thread.
     coverage::take();
     let mut world = World::new(options, Trace::new(keep));
     PANIC.set(Some(String::new()));
@@ -211,7 +213,8 @@ impl World {
         self.prolong_faults()?;
         self.heal()?;
         if self.options.loss {
-            // The in-sync sets, and so the nodes that are needed, are certain only once all metadata servers are up.
+            // Wait for all metadata servers. Only then are the in-sync sets certain, which determine the absent nodes
+            // that must be brought back.
             self.run_until(COMPLETE_BOUND, |world| world.newest_groups().is_some())?;
             self.call_back_who_is_needed();
             self.undrain_for_lost_devices()?;
@@ -374,7 +377,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits until all operations, opens and closes have ended, and fails if one that has no excuse does not.
+    /// Waits until all operations, opens and closes have ended. Fails if one stays pending, unless an exception in
+    /// `excuses` allows that.
     pub(super) fn complete(&mut self) -> Result<(), Violation> {
         let unfinished = |world: &World, excuses_clones: bool| {
             let ended = |(process, slot): (&Process, &Slot)| {
@@ -424,8 +428,8 @@ impl World {
         Err(self.broken("all I/O completes once everything has healed", words.join("; ")))
     }
 
-    /// Whether an origin of this clone has a holder that is no living guest, and devices that may not know its
-    /// snapshot.
+    /// Whether the clone `volume` may have to wait for one of its origin volumes: the origin's recorded holder is not
+    /// an open session, and its devices may not have received its current list of snapshots.
     fn has_orphaned_origin(&self, volume: usize) -> bool {
         let Some(state) = self.newest_state() else { return false };
         let origin_of = |id: &VolumeId| Some(state.volumes().get(id)?.history.origin?.volume);
@@ -480,7 +484,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns the session that has attached `volume` last, or a new one. `fresh` prefers a new one.
+    /// Returns the open session that attached `volume` last, or opens a new one. With `fresh`, opens a new one if any
+    /// client is free.
     fn session_for(&mut self, volume: usize, fresh: bool) -> Result<usize, Violation> {
         let of_volume = self.sessions.iter().enumerate();
         let open = of_volume.filter(|(_, s)| s.volume == volume && s.phase == SessionPhase::Open);
@@ -488,7 +493,7 @@ impl World {
         let fresh = fresh || self.rng.permille(500);
         let fresh = fresh || newest.is_some_and(|newest| self.waits_for_room(&self.sessions[newest]));
         if newest.is_none() {
-            // The remaining sessions are about to close.
+            // No session is open. Wait until a client has no session on the volume any more, and so can open it.
             self.run_until(COMPLETE_BOUND, |world| !world.free_clients(volume).is_empty())?;
         }
         let free = self.free_clients(volume);
@@ -546,8 +551,8 @@ impl World {
         })
     }
 
-    /// Returns how long an operation on volume `id` that ends at `end` may take while one node is at fault. There is no
-    /// bound if a write may need all replicas.
+    /// Returns how long an operation on volume `id` that ends at `end` may take while one node is faulty. Returns
+    /// `None` if a write may need all replicas, because it must then wait for the faulty node.
     fn wait_bound(&self, id: VolumeId, end: Time) -> Option<Duration> {
         let known = self.volumes.iter().find(|known| known.created.id == id)?;
         let volume = &known.created.volume;
@@ -669,7 +674,8 @@ mod tests {
         assert!(full > 0, "no device was ever full");
     }
 
-    /// Returns a seed whose only fault is the loss of one node of four, and whose volumes are released in the end.
+    /// Returns the options of a seed whose only fault is the loss of one of four nodes, and whose volume is released at
+    /// the end.
     fn with_a_node_lost(rebuild_after: Duration) -> Options {
         let weights = FaultKind::ALL.map(|kind| u32::from(kind == FaultKind::NodeLost));
         let mut options = Options {

@@ -1,4 +1,4 @@
-//! Seeds about the leader's timed work: snapshot and backup schedules, the trash, and snapshots that expire.
+//! Seeds that test the leader's timed work: snapshot and backup schedules, the trash, and snapshots that expire.
 //!
 //! Such a seed lasts minutes, so that the shortest schedule runs several times. Beside the usual faults, leaders and
 //! movers are killed, and a minority of the metadata servers has wall clocks that are wrong by up to days. The checkers
@@ -50,23 +50,24 @@ const BACKUPS: &str = "backups";
 const EXPIRING: &str = "expiring-";
 /// Tenant of the volumes without a guest, which users delete and restore.
 const SPARE_TENANT: &str = "spare";
-/// Quota of volumes of `SPARE_TENANT`.
+/// The maximum number of volumes that the quota of `SPARE_TENANT` allows.
 const SPARE_VOLUMES: u64 = 3;
 /// Time for which a deleted volume stays in the trash, and for which a snapshot with a lifetime stays.
 const KEPT: Duration = Duration::from_secs(150);
-/// Time by which a deletion may be early: clocks that differ by less count as agreeing, and either may be used.
+/// Time by which a deletion may be early. The leader treats clocks that differ by less than this as agreeing, and may
+/// use either of them.
 const TOLERANCE: Duration = Duration::from_millis(CLOCK_TOLERANCE_MS);
-/// The errors of wrong clocks, in seconds. Each is beyond the tolerance.
+/// The offsets from the true time that a wrong wall clock can get, in seconds. Each exceeds `TOLERANCE`.
 const CLOCK_ERRORS_S: [i64; 6] = [-172_800, -3600, -200, 200, 3600, 172_800];
 const TURN_INTERVAL: Duration = Duration::from_secs(1);
-/// Virtual time in which all that is due must be done: the longest wait for a deletion, a mover's lease, a failed
-/// backup's pause, and two periods of a schedule.
+/// Virtual time in which all due work must be done once the faults have ended. It covers the longest wait for a
+/// deletion, the expiry of a mover's lease, the pause after a failed backup, and two periods of a schedule.
 const DUE_BOUND: Duration = Duration::from_secs(420);
 
 /// A volume, or one of its snapshots.
 type Object = (VolumeId, Option<Layer>);
 
-/// The users and checkers of a seed about schedules.
+/// The state of the simulated users and of the checks, in a seed that tests schedules.
 pub(super) struct Schedules {
     rng: Rng,
     /// Number of snapshots that the schedule keeps.
@@ -75,9 +76,10 @@ pub(super) struct Schedules {
     unreliable: Vec<Process>,
     /// Number of volumes and snapshots that users have requested. It makes their names unique.
     requested: u32,
-    /// The requested snapshot with a lifetime that the state does not have yet, and the time of that request.
+    /// A user's request for an expiring snapshot that has not been committed yet, and the time of that request.
     pending: Option<(JobRequest, Time)>,
-    /// For each object that the leader may delete some time after a user's request: the time of that request.
+    /// When a user first asked to move each volume to the trash, or to take each expiring snapshot. The checks measure
+    /// the time until its deletion from then.
     requested_at: BTreeMap<Object, Time>,
     /// The newest state that was checked, with its log index.
     checked: (u64, State),
@@ -108,7 +110,7 @@ impl Schedules {
 }
 
 impl Options {
-    /// Configures a seed about schedules. All of its faults heal.
+    /// Configures a seed that tests schedules. It has only temporary faults.
     pub(super) fn use_schedules(&mut self) {
         use FaultKind::*;
         let rng = &mut Rng::stream(self.seed, "schedule-options");
@@ -150,7 +152,8 @@ fn spare_volume(number: u32) -> Command {
     .into()
 }
 
-/// Returns whether users delete volume `id` as a platform does, which allows an early purge.
+/// Returns whether users delete volume `id` with the flag `when_unused`, as a virtualization platform does. The leader
+/// may then purge it from the trash early to free quota.
 fn is_deleted_when_unused(id: VolumeId) -> bool {
     id.0.is_multiple_of(3)
 }
@@ -167,7 +170,8 @@ impl World {
         self.schedule.at(self.now(), Event::Schedules);
     }
 
-    /// Lets users do one thing, and perhaps injects one of this seed's own faults.
+    /// Takes the next step of a seed that tests schedules, and plans the one after it. A step is a user's request, a
+    /// wrong clock, the crash of the leader or a mover, or nothing.
     pub(super) fn schedules_turn(&mut self) -> Result<(), Violation> {
         if !self.busy {
             return Ok(());
@@ -206,7 +210,8 @@ impl World {
             .map(|(process, _)| *process)
     }
 
-    /// Gives `order` to the leader, if there is one. The checkers learn its effect from the state.
+    /// Delivers `order` to the leader, if there is one, and ignores the result. The checkers see its effect in the
+    /// metadata.
     pub(super) fn tell_leader(&mut self, order: Order) -> Result<(), Violation> {
         self.leader_process().map_or(Ok(()), |leader| {
             self.deliver(leader, Input::Order(UNTRACKED_ORDER, order))
@@ -328,7 +333,8 @@ impl World {
             let selector = VolumeRef::Id(*id);
             match volume.trash {
                 None => {
-                    // An earlier request may still be committed, so the earliest one counts.
+                    // Keep the time of the first request, because an earlier attempt may be the one that gets
+                    // committed.
                     schedules.requested_at.entry((*id, None)).or_insert(now);
                     TrashVolume {
                         volume: selector,
@@ -349,8 +355,8 @@ impl World {
         self.tell_leader(Order::Command(command))
     }
 
-    /// Proposes the early purges that one more volume needs, as the server does after a refusal. The plan may be based
-    /// on a state that is out of date.
+    /// Purges volumes from the trash early to free the quota for one more volume, as the server does when a quota
+    /// refuses a creation. The purges are planned on a state that may be out of date.
     fn reclaim_quota(&mut self) -> Result<(), Violation> {
         let planner = ReclaimPlanner {
             demand: &Demand::Command(Box::new(spare_volume(self.schedules.requested + 1))),
@@ -362,7 +368,8 @@ impl World {
         purges.try_for_each(|purge| self.tell_leader(Order::Command(purge.into())))
     }
 
-    /// Checks what has been deleted, if the metadata server `process` has applied entries that no other has.
+    /// Checks that nothing was deleted too early, if the metadata server `process` has a newer state than the last one
+    /// checked.
     pub(super) fn watch_schedules(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
@@ -466,7 +473,8 @@ impl World {
             return Ok(());
         }
         self.slots.values_mut().for_each(|slot| slot.clock.set_wall_error_ms(0));
-        // A change of leader also ends all leases, so one mover dies after the last one.
+        // Kill a mover after all other faults, to test that its leases expire. A change of leader ends all leases, so
+        // during the faults it could hide a lease that never expires.
         self.crash(Some(Process::Mover(0)));
         if self.options.calendar {
             return self.finish_calendar();
@@ -491,7 +499,8 @@ impl World {
             keep,
             ..
         } = &self.schedules;
-        // Without a majority of agreeing clocks, a period starts at the latest reading, which may be days ahead.
+        // Ignore deadlines beyond this horizon. While no majority of clocks agrees, the leader starts a retention
+        // period at the latest clock reading, which may be days ahead.
         let horizon_ms = true_unix_ms(self.now() + KEPT + TOLERANCE);
         let is_due = |end_ms: Option<u64>| end_ms.is_some_and(|end_ms| end_ms <= horizon_ms);
         for (id, volume) in state.volumes() {

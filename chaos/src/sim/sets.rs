@@ -1,4 +1,4 @@
-//! Seeds about a schedule that backs up the guests' volumes as one set.
+//! Seeds that test a schedule which backs up all the guests' volumes together, as one set.
 //!
 //! The faults are those of `schedules.rs`, and jobs fail one by one. The movers' results go into real catalogs, and so
 //! through production's retention. The promises:
@@ -34,17 +34,18 @@ use crate::checker::history::{End, OpKind, Violation};
 
 /// Name of the schedule.
 pub(super) const SCHEDULE: &str = "sets";
-/// Key of the label that joins the volumes.
+/// Key of the volume label by which the schedule groups the volumes into one set.
 const LABEL: &str = "vm";
-/// Virtual time in which a set must succeed after healing: a lease, a snapshot's timeout, two pauses and the jobs.
+/// Virtual time in which a set must be backed up once the faults have ended. It covers the expiry of a mover's lease,
+/// the timeout of a snapshot, two pauses before a retry, and the jobs themselves.
 const WORK_BOUND: Duration = Duration::from_secs(420);
 
-/// The users and checkers of a seed about sets.
+/// The state of the checks in a seed that tests backup sets.
 pub(super) struct Sets {
     rng: Rng,
     /// The newest state that was checked, with its log index.
     checked: (u64, State),
-    /// The contents of the store.
+    /// The catalog of each volume's backups in the simulated backup store.
     catalogs: BTreeMap<VolumeId, Catalog>,
     /// The time at which the jobs of each set first appeared, by the name of its backups.
     queued_at: BTreeMap<String, Time>,
@@ -66,7 +67,7 @@ impl Sets {
         }
     }
 
-    /// Returns the names of the sets of which the store has `count` backups.
+    /// Returns the names of the complete sets: those for which the store has a backup of all `count` volumes.
     fn complete(&self, count: usize) -> Vec<&str> {
         let mut sets = BTreeMap::<Uuid, Vec<&str>>::new();
         for backup in self.catalogs.values().flat_map(|it| &it.backups) {
@@ -82,7 +83,7 @@ impl Sets {
 }
 
 impl Options {
-    /// Configures a seed about sets.
+    /// Configures a seed that tests backup sets. It gets two volumes.
     pub(super) fn use_sets(&mut self) {
         self.use_schedules();
         self.sets = true;
@@ -142,7 +143,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the jobs of each run, if the metadata server `process` has applied entries that no other has.
+    /// Checks that each run of the schedule has a job for every volume of the set, if the metadata server `process` has
+    /// a newer state than the last one checked.
     pub(super) fn watch_sets(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
@@ -201,7 +203,7 @@ impl World {
             ..Label::default()
         };
         let catalog = self.sets.catalogs.entry(VolumeId(job.volume_id)).or_default();
-        // The name is taken if another mover has done this job before.
+        // `add` fails if another mover has already stored this job's backup. Nothing is deleted then.
         let dropped = catalog
             .add(
                 Backup {
@@ -222,14 +224,15 @@ impl World {
         if succeeded > 0 && complete == 0 {
             return Err(self.broken("the last complete set stays", message));
         }
-        // The set that is running takes one of the places.
+        // The set that is being backed up counts towards `keep`, so only `keep - 1` complete sets are guaranteed.
         if complete < succeeded.min(self.sets.keep as usize - 1) {
             return Err(self.broken("incomplete sets push out no complete one", message));
         }
         Ok(())
     }
 
-    /// Checks that the last writes get into a complete set. The clocks must be correct.
+    /// Checks that a complete backup set eventually contains the guests' last writes. All clocks must have been
+    /// corrected before.
     pub(super) fn finish_sets(&mut self) -> Result<(), Violation> {
         self.await_promise(
             "a due job runs in the end",
@@ -239,7 +242,7 @@ impl World {
         )
     }
 
-    /// Describes the lack of a complete set that has the last write.
+    /// Describes the violation if no complete backup set was started after the guests' last write.
     fn missing_set(&self) -> Option<String> {
         let ops = self.history.ops().iter();
         let writes = ops.filter(|op| op.kind == OpKind::Write && matches!(op.ended, Some((.., End::Done { .. }))));

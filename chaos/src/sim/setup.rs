@@ -61,7 +61,7 @@ pub(super) struct Setup {
     background: BackgroundConfig,
     compression: Option<CompressionOptions>,
     core: CoreLimits,
-    /// The client that ignores the limits of its volumes.
+    /// The index of the client that ignores the rate limits of its volumes, if the seed has one.
     greedy: Option<u8>,
     meta_snapshots: (u64, u64),
     meta_flush: Duration,
@@ -76,11 +76,11 @@ pub(super) struct Setup {
     /// Number of devices created so far, including those that were replaced.
     devices_made: u8,
     logs: BTreeMap<Process, MemoryLogStore>,
-    /// The durable state of each node, if nodes run the model of a store.
+    /// The durable state of each node's `ModelStore`. Empty if nodes use the production store.
     models: Vec<Rc<RefCell<Kept>>>,
     /// Nodes whose devices have no room for new data.
     full: BTreeSet<u8>,
-    /// The registration that the seed's twin sends, once its host has been cloned.
+    /// The registration that the twin (a second node process on a cloned host) sends. `None` until the host is cloned.
     pub(super) twin: Option<RegisterNode>,
     planted: Planted,
     hostile: Option<u64>,
@@ -180,7 +180,8 @@ impl Setup {
         (self.racks > 0).then(|| node % self.racks)
     }
 
-    /// Formats the device of `node` again, or with `other` replaces it with an empty one. The node must not run.
+    /// Erases and formats the device of `node`, which must not be running. With `other`, the device gets a new UUID
+    /// like a replacement disk. Otherwise only its incarnation number rises.
     pub(super) fn renew(&mut self, node: u8, other: bool, disk: &mut Disk) {
         let id = &mut self.devices[usize::from(node)];
         if other {
@@ -198,13 +199,13 @@ impl Setup {
         self.format(node, disk);
     }
 
-    /// Returns the devices that others have replaced.
+    /// Returns the UUIDs of the devices that were removed from their nodes and replaced with new ones.
     pub(super) fn replaced_devices(&self) -> impl Iterator<Item = DeviceUuid> {
         let all = (0..self.devices_made).map(|number| first_device(self.seed, number).uuid);
         all.filter(|uuid| self.devices.iter().all(|device| device.uuid != *uuid))
     }
 
-    /// Whether the device that the twin claims has been replaced in its node.
+    /// Whether the device that the twin (a cloned host) has a copy of has since been replaced or reformatted.
     pub(super) fn has_replaced_twin_device(&self) -> bool {
         let mut claimed = self.twin.iter().flat_map(|twin| &twin.devices);
         claimed.any(|device| self.node_of(&device.id).is_none())
@@ -222,7 +223,7 @@ impl Setup {
         self.devices.swap(a.into(), b.into());
         if !self.models.is_empty() {
             self.models.swap(a.into(), b.into());
-            // The faults fill and free nodes, whichever device they have.
+            // Being full is a fault of the node, so it does not move with the device.
             for node in [a, b] {
                 self.models[usize::from(node)].borrow_mut().is_full = self.full.contains(&node);
             }
@@ -265,7 +266,7 @@ impl Setup {
     /// Opens the device of `node` for inspection.
     ///
     /// # Errors
-    /// In words, when it can't be opened.
+    /// A description of the reason, if the store can't open the device.
     pub(super) fn inspect(&self, node: u8, disk: &Disk) -> Result<Inspected, String> {
         self.inspect_device(node, disk.device.clone())
     }
@@ -273,7 +274,7 @@ impl Setup {
     /// Like `inspect`, for a copy of the node's device that the caller may have changed.
     ///
     /// # Errors
-    /// In words, when it can't be opened.
+    /// A description of the reason, if the store can't open the device.
     pub(super) fn inspect_device(&self, node: u8, device: MemoryDevice) -> Result<Inspected, String> {
         match self.models.get(usize::from(node)) {
             Some(kept) => Ok(Inspected::of_model(kept.clone())),
@@ -319,7 +320,7 @@ impl Setup {
                     roots: self.signer.roots(),
                     device: self.device(index),
                     geometry: disks[usize::from(index)].device.geometry(),
-                    // A store that grew would have room again, and no longer be full.
+                    // A full device must not grow, because that would give it free space and end the fault.
                     may_grow: self.disks_grow && !self.full.contains(&index),
                     sizes: self.sizes,
                     rack: self
@@ -387,7 +388,8 @@ impl Setup {
         }
     }
 
-    /// Gives the logs of the metadata servers to the old servers, and makes new logs from `source`. No server may run.
+    /// Recovers the metadata from `source`: gives each metadata server a new log that starts with the recovered state.
+    /// The former logs go to the `OldMeta` processes. No metadata server may be running.
     pub(super) fn recover(
         &mut self,
         source: State,
@@ -427,7 +429,8 @@ impl Setup {
     }
 }
 
-/// Returns the process that has the id `client` in any of its runs.
+/// Returns the process that uses the id `client`. Each restart of a process has another id, and all of them map to that
+/// process.
 pub(super) fn process_of(client: ClientId) -> Process {
     match client.0[0] - 1 {
         index @ ..0x80 => Process::Client(index),
@@ -453,7 +456,8 @@ fn member(id: u64) -> Member {
 }
 
 fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
-    // Zeroing ahead bypasses the queues, and would occupy a saturated disk for seconds.
+    // Writing zeroes ahead of the allocator bypasses the store's queues, and would occupy a saturated disk for seconds.
+    // So seeds that saturate a disk turn it off.
     let zero_ahead = rng.permille(300) && options.qos != Some(QosLoad::Saturated);
     let limits = if options.tiny_limits {
         StoreLimits::tiny()
@@ -463,7 +467,8 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
     let discard_after_ms = Rng::stream(options.seed, "discards").within(10, 2000);
     StoreLimits {
         zero_ahead,
-        // As in production, a device is either a file that is zeroed ahead, or a disk that gets discards.
+        // As in production, a device is either a file that the store fills with zeroes in advance, or a disk that gets
+        // discards.
         discards: !zero_ahead,
         discard_after: Duration::from_millis(discard_after_ms),
         compression: options
@@ -477,8 +482,8 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
 /// Time from one pass of the scrub to the next.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Lets production's store move blocks: homing, and the other kinds of compaction. Seeds that count or time the
-/// operations of a disk are exempt.
+/// Returns the rates of a node's background work: compaction, compression and scrub. Compaction is off with the model
+/// store, and in seeds that count or time disk operations, whose results it would distort.
 fn background_config(options: &Options) -> BackgroundConfig {
     let is_exempt = options.model_store || options.size || options.qos.is_some();
     BackgroundConfig {
@@ -546,21 +551,26 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         replication.rejoin_max = Duration::from_secs(rng.within(1, 8));
         replication.healthy_after = Duration::from_millis(rng.within(100, 1000));
     }
-    // Comparisons of small volumes are too short for early I/O, so half of the seeds start it without a delay.
+    // Guests are served during the comparison of replicas at an attach only if that takes long (rule 69), which it
+    // seldom does for small volumes. So half of the seeds serve them without a delay.
     if Rng::stream(options.seed, "early").permille(500) {
         limits.replication.early_after = Duration::ZERO;
     }
-    // Paths between nodes are cut for seconds. Some seeds retry them while the cut lasts.
+    // A fetch from a node that was unreachable is retried after this pause. Partitions last only seconds, so some seeds
+    // use a short pause to retry during the partition.
     let mut rng = Rng::stream(options.seed, "fetches");
     limits.replication.fetch_pause = Duration::from_millis(*rng.pick(&[200, 2_000, 30_000]));
-    // No run is long enough to use up its write numbers, so some seeds renew attachments after a few writes.
+    // A client re-attaches a volume before its write sequence numbers run out. No simulation is long enough for that,
+    // so some seeds re-attach after a few writes.
     let mut rng = Rng::stream(options.seed, "renewals");
     if rng.permille(300) {
-        // An attachment must outlast the writes that it repeats at its start, else it ends before any of them does.
+        // A new attachment first repeats the unfinished writes. With too low a limit, it would be renewed again before
+        // any of them completes.
         limits.replication.renew_after = rng.within(3, if options.initiators { 25 } else { 150 }).max(9);
     }
-    // Requests have few blocks, so the window must be tiny to cut and delay them. Exempt are the seeds that bound the
-    // time of each operation, and those whose attachments have fewer write numbers than the pieces would need.
+    // Simulated requests are small, so the client's flow-control window must be tiny to split and delay them. Seeds
+    // that bound the latency of each operation keep the default. So do seeds that re-attach after a few writes, because
+    // the pieces of split writes would use up their sequence numbers.
     if !options.single_fault && limits.replication.renew_after == CoreLimits::DEFAULT.replication.renew_after {
         let mut rng = Rng::stream(options.seed, "window");
         limits.volume.window = WindowLimits {
@@ -574,7 +584,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         limits.snapshots.cache_bytes = *rng.pick(&[0, 256 << 10]);
         limits.snapshots.maps_max = rng.within(1, 4) as usize;
     }
-    // Regions have only some dozen blocks, so the read-ahead windows must be small.
+    // Most block ranges that guests use have only a few dozen blocks, so the read-ahead windows must be small.
     if options.volumes.iter().any(|volume| volume.scan_permille > 0) {
         let mut rng = Rng::stream(options.seed, "read-ahead");
         limits.volume.ahead = ReadAheadLimits {

@@ -26,8 +26,8 @@ const DEPTH: usize = 8;
 
 /// Maximum number of frames in the whole cluster between an attach and its first response.
 const FIRST_ANSWER_FRAMES_MAX: u64 = 200;
-/// Maximum number of reads of one device in that time. The comparison runs concurrently, and its first list may take
-/// 256.
+/// Maximum number of reads of one device between an attach and its first response. The comparison of replicas runs at
+/// the same time, and its first listing of blocks alone may take 256 reads.
 const FIRST_ANSWER_READS_MAX: u64 = 300;
 /// Virtual time in which a step must end.
 const STEP_BOUND: Duration = Duration::from_secs(120);
@@ -55,7 +55,7 @@ enum Fault {
     HolderFrozen,
     /// All disks are slow during an attach, and for a while after it.
     AllSlow,
-    /// One disk stands still for two seconds during an attach.
+    /// One disk completes no operation for two seconds during an attach.
     OneLate,
 }
 
@@ -74,12 +74,13 @@ const FAULTS: [Fault; 9] = [
 const CLIENT: Process = Process::Client(0);
 
 impl Options {
-    /// Configures a seed about size.
+    /// Configures a seed that tests behaviour at scale: three nodes, and one large, sparsely written volume.
     pub(super) fn use_size(&mut self) {
         (self.size, self.tiny_limits) = (true, true);
         (self.nodes, self.clients, self.rebuild_after) = (3, 1, Duration::from_secs(600));
         self.network = NetworkOptions::calm(Duration::from_micros(100));
-        // A device that reads much faster than it flushes would get far with the comparison during the seal alone.
+        // Make reads slower than flushes. Otherwise much of the comparison of replicas would finish while the attach
+        // waits for its first flush, and would count against `FIRST_ANSWER_READS_MAX`.
         (self.disk.latency, self.disk.flush_latency) = (Duration::from_millis(2), Duration::from_millis(1));
         self.volumes = vec![VolumeOptions {
             bytes: (HELD * STRIDE_BLOCKS * 4096).next_multiple_of(1 << 20),
@@ -111,7 +112,8 @@ impl World {
             session = self.suffer(session, fault, node, first..first + WRITTEN)?;
             self.become_equal(session)?;
             let was_stopped = matches!(fault, Fault::NodeAway | Fault::NodeAwayThenExport { .. });
-            // A stopped node causes three changes: its ejection, its join and its admission.
+            // A stopped node causes three configuration changes: it is ejected, joins again, and is admitted as in
+            // sync.
             let changes = self.epoch()? - epoch;
             if changes > if was_stopped { 3 } else { 0 } {
                 return Err(self.broken(NO_EJECTION, format!("{fault:?} has cost {changes} changes of members")));
@@ -120,7 +122,8 @@ impl World {
         Ok(())
     }
 
-    /// Writes these blocks around a fault. Returns the session that has the volume then.
+    /// Writes `blocks` and injects `fault`, which hits `node` if it affects only one. Returns the session that holds
+    /// the volume afterwards.
     fn suffer(
         &mut self,
         session: usize,
@@ -167,7 +170,8 @@ impl World {
         Ok(session)
     }
 
-    /// Attaches the volume by reading a block, and counts what that costs.
+    /// Attaches the volume after `fault` with a write and a read. Checks that their responses take no more than a
+    /// bounded number of frames and disk reads.
     fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Violation> {
         let frames = self.net.counts.frames;
         let reads = self.disks.iter().map(|disk| disk.reads);
@@ -177,7 +181,8 @@ impl World {
         }
         let session = self.open(0, 0)?;
         self.finish(session)?;
-        // Only a write attaches at once: the first reads of a guest may be probes.
+        // Submit a write first, because only a write attaches the volume at once. A guest's first reads may be served
+        // without an attach.
         self.submit(session, Plan::write(block * STRIDE_BLOCKS + 1, 1))?;
         self.submit(session, Plan::read(block * STRIDE_BLOCKS, 1))?;
         self.collect_network();
@@ -202,7 +207,8 @@ impl World {
         Ok(session)
     }
 
-    /// Starts a node that has missed [`WRITTEN`] blocks, and counts what it costs until the node is in sync.
+    /// Restarts a node that has missed [`WRITTEN`] blocks. Checks that the number of blocks copied and listed until it
+    /// is in sync is proportional to what it missed.
     fn catch_up(&mut self, session: usize, node: u8) -> Result<(), Violation> {
         let before = self.net.counts;
         self.start(Process::Node(node))?;
@@ -210,8 +216,8 @@ impl World {
         let after = self.net.counts;
         let copies = after.copies + after.fetched - before.copies - before.fetched;
         let listed = after.listed - before.listed;
-        // The node's watermark is that of its last checkpoint, so the writes of the previous round may be listed too,
-        // twice.
+        // The node resumes from the watermark in its last checkpoint, so the writes of the previous round may be listed
+        // too, and each write may be listed twice.
         if copies > WRITTEN * 11 / 10 || listed > WRITTEN * 4 {
             let words = format!("{WRITTEN} blocks of {HELD} were missed; {copies} were copied, and {listed} listed");
             return Err(self.broken(CATCHING_UP, words));
@@ -239,7 +245,8 @@ impl World {
                 && world.all_is_well()
                 && groups.is_some_and(|groups| groups.values().all(is_in_sync))
         })?;
-        // Members learn the watermark only with a write.
+        // Write once more, because members learn the new watermark (the version up to which all of them are equal) only
+        // with a write.
         self.write_blocks(session, 0..1)?;
         self.pass(Duration::from_secs(15))
     }

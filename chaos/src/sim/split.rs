@@ -5,10 +5,9 @@
 //! the next holder hears from the other members, and the holder after that hears from yet another subset. Random faults
 //! rarely occur in that order.
 //!
-//! A play has a cast: one group, its members in random order, and clients in the order in which they will hold the
-//! volume. The seed assembles its steps: which links are cut, what the guests do, when the next holder attaches, and
-//! what to wait for in between. A play does nothing that could not happen anyway; it only makes these sequences more
-//! likely.
+//! A play picks one group, its members in random order, and the clients that will hold the volume one after another.
+//! The seed determines its steps: which links are cut, what the guests do, when the next holder attaches, and what to
+//! wait for in between. A play does nothing that could not happen anyway; it only makes these sequences more likely.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -60,7 +59,8 @@ enum Load {
     Reads,
     Writes,
     Both,
-    /// Block status. It writes nothing back, and it makes the holder eject missing members soon (rule 73).
+    /// Block status requests. Unlike reads, they never rewrite blocks, and they make the holder eject missing members
+    /// soon (rule 73).
     Status,
 }
 
@@ -87,7 +87,8 @@ enum Step {
     LetGo,
     /// A member's host loses its power for a moment.
     Power(Members),
-    /// The next request of one of these types arrives after this delay. Its sender loses the connection at once.
+    /// The next request of one of these frame types arrives only after this delay. Its sender sees the connection close
+    /// at once.
     Strand(&'static [u8], Duration),
     Wait(Until, Duration),
     /// Like `Wait`, but the seed fails if the condition does not hold in time. Only for seeds without other faults.
@@ -103,11 +104,11 @@ enum Until {
     Done(Holder, u64),
     /// The group's configuration changes.
     Epoch,
-    /// A holder compares the members.
+    /// This holder is comparing the replicas of the group's members.
     Reconciling(Holder),
     /// A holder has operations under way.
     Busy(Holder),
-    /// No copy waits to be stranded.
+    /// The block copy that a `Step::Strand` is to delay has been sent.
     Stranded,
 }
 
@@ -140,14 +141,15 @@ pub(super) struct Play {
 }
 
 impl Play {
-    /// Returns the play's volume, which no other client attaches meanwhile.
+    /// Returns the index of the volume that the scripted sequence uses. The simulator does not restart its guest
+    /// meanwhile.
     pub(super) fn volume(&self) -> usize {
         self.volume
     }
 }
 
 impl World {
-    /// Begins a play, if none is under way and somebody holds a volume.
+    /// Begins a scripted fault sequence (a play) on a random attached volume, unless one is already in progress.
     pub(super) fn begin_play(&mut self) {
         let held: Vec<usize> = (0..self.sessions.len())
             .filter(|i| self.sessions[*i].phase == SessionPhase::Open && self.sessions[*i].generation.is_some())
@@ -455,8 +457,8 @@ fn steps_of(scenario: Scenario, rng: &mut Rng) -> Vec<Step> {
     }
 }
 
-/// Returns a play in which a write reaches only one member, and waits in its device while the next holder compares the
-/// members.
+/// Returns a play in which a write reaches only one member, and is still in flight on that member's disk while the next
+/// holder compares the replicas.
 fn held_write(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Writes),
@@ -478,8 +480,9 @@ fn held_write(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// Returns a play in which acknowledged writes are on two members. The next holder serves early with one of them and
-/// the third. Then only the third responds in time (rule 70).
+/// Returns a play in which acknowledged writes are only on members A and B. The next holder reaches A and C, and serves
+/// reads before it has compared the replicas. Then the responses of A are blocked, so only C, which lacks the writes,
+/// responds in time (rule 70).
 fn late_witness(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Writes),
@@ -496,8 +499,9 @@ fn late_witness(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// Returns a play in which a member is ejected with a write that no other has. Later it stands in for a missing member,
-/// and is lost while that write is being replaced. The missing member returns, and is needed (rule 47).
+/// Returns a play in which member C is ejected with a write that no other member has. Later B is unreachable, so C is
+/// brought back as its substitute, and is cut off while that write is being overwritten. B then returns, and the holder
+/// must use it again (rule 47).
 fn lost_stand_in(rng: &mut Rng) -> Vec<Step> {
     vec![
         Step::Aim(0, Load::Writes),
@@ -509,7 +513,8 @@ fn lost_stand_in(rng: &mut Rng) -> Vec<Step> {
         Step::Aim(1, Load::Status),
         Step::Wait(Until::Epoch, ms(15_000)),
         Step::Kill(1),
-        // The next holder may run where the first one did, and must not inherit its cuts.
+        // Restore the first holder's paths, because the next holder may run on the same client and must not inherit the
+        // cuts.
         Step::Open(0),
         Step::Strand(kinds::COPIES, ms(rng.within(500, 4000))),
         Step::Take(B),
@@ -521,7 +526,7 @@ fn lost_stand_in(rng: &mut Rng) -> Vec<Step> {
     ]
 }
 
-/// The steps of a play in which requests arrive late.
+/// Returns a play in which some requests are delayed until after their connection has closed.
 fn steps_with_strays(rng: &mut Rng) -> Vec<Step> {
     if rng.permille(300) {
         return late_repair(rng);
@@ -540,8 +545,8 @@ fn steps_with_strays(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// Returns a play in which writes reach only one member. The next holder copies them to a second member, and loses the
-/// first. The copy arrives after the holder has continued with the second and the third (rule 68).
+/// Returns a play in which writes reach only member C. The next holder sends a repair copy of them to A, and then loses
+/// C. The copy is delayed, and arrives after the holder has continued with A and B (rule 68).
 fn late_repair(rng: &mut Rng) -> Vec<Step> {
     let late = rng.within(500, 4000);
     vec![
@@ -591,7 +596,8 @@ fn lone_write(rng: &mut Rng) -> Vec<Step> {
     steps.push(Step::Aim(1, *rng.pick(&[Load::Reads, Load::Reads, Load::Both])));
     steps.push(Step::Wait(Until::Done(1, rng.within(1, 4)), ms(2500)));
     if rng.permille(500) {
-        // The member joins, is resynced, and is admitted.
+        // Reconnect the ejected member, and wait for two configuration changes: it joins, and after its resync it is
+        // admitted.
         steps.push(Step::Open(1));
         steps.push(Step::Wait(Until::Epoch, ms(6000)));
         steps.push(Step::Wait(Until::Epoch, ms(3000)));
@@ -605,8 +611,9 @@ fn lone_write(rng: &mut Rng) -> Vec<Step> {
     steps
 }
 
-/// Returns a play in which acknowledged writes are on two members. The next holder reaches one of them and the third,
-/// and ends about when it has the other ejected. The holder after that reaches the third.
+/// Returns a play in which acknowledged writes are only on members A and B. The next holder reaches A and C, and is
+/// killed around the time when it has B ejected. The holder after that reaches C but not A, so the writes must have
+/// been copied to C before the ejection.
 fn missed_repair(rng: &mut Rng) -> Vec<Step> {
     let mut steps = vec![
         Step::Aim(0, Load::Writes),

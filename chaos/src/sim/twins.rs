@@ -1,7 +1,9 @@
-//! Seeds in which a host is cloned, so that a twin claims a device (rules W1 to W3).
+//! Seeds in which a node's host is cloned, so that a second process (the twin) tries to register the same device (rules
+//! W1 to W3).
 //!
-//! A twin that the leader never saw beside its original, and whose copy is current, can't be distinguished from a disk
-//! that has moved. The leader may admit it. The twin then ends without being registered; `sim::loss` moves disks.
+//! The leader can't distinguish a twin from a disk that has moved to another host, if the twin's copy is current and
+//! the leader never saw both running. It may then admit the twin. The simulator ends such a twin without registering
+//! it, because `sim::loss` already tests disks that move.
 
 use std::time::Duration;
 
@@ -22,10 +24,11 @@ use crate::checker::history::Violation;
 
 /// Virtual time in which the status must report a twin, once all other faults have ended.
 const REPORT_BOUND: Duration = Duration::from_secs(60);
-/// Time for which the original is down. It exceeds an election and the silence after which a disk may move.
+/// Time for which the original node is down while its twin keeps trying to register. It is longer than a leader
+/// election plus the silence after which the leader lets a disk move to another node.
 const DOWNTIME: Duration = Duration::from_secs(9);
 
-/// The course of a seed's twin.
+/// The random choices that determine when a seed's twin starts, and how it differs from the original node.
 struct Plan {
     start_after: Duration,
     /// Whether the twin starts only when the original is down. Its copy is outdated then.
@@ -74,8 +77,9 @@ pub(super) fn judge_admission(
     }
 }
 
-/// Applies a twin's registration to `state`, a copy, and returns the refusal if its device is not registered. The
-/// leader leaves some claims to the state machine, such as one for a disk that its node reports as failed.
+/// Applies a twin's `registration` to a copy of the metadata, and returns the refusal if the state machine rejects its
+/// device. This is needed because the leader leaves some decisions to the state machine, such as for a disk that its
+/// node reports as failed.
 pub(super) fn check_registers(mut state: State, registration: &Logged) -> Result<(), Refusal> {
     match state.apply(registration)? {
         Outcome::Registered { devices, .. } => devices.into_iter().find_map(|it| it.refusal).map_or(Ok(()), Err),
@@ -92,7 +96,8 @@ impl World {
         }
     }
 
-    /// Clones the victim's host, unless the seed has had its twin or the device is not registered.
+    /// Clones the host of the node that `victim` returns, and starts the twin. Does nothing if the seed has already had
+    /// its twin, or if the device is not registered.
     pub(super) fn start_twin(&mut self) -> Result<(), Violation> {
         let plan = Plan::of(&self.options);
         let id = self.setup.device(self.victim());
@@ -111,7 +116,8 @@ impl World {
             },
             capacity_bytes: device.capacity_bytes,
             used_bytes: device.used_bytes,
-            // A copy that is open makes commits of its own, so its count can overtake the original's.
+            // A current copy reports a very high commit number, because a running clone makes commits of its own and
+            // can overtake the original.
             commit_seq: CommitSeq(if plan.is_outdated { 0 } else { u32::MAX.into() }),
             cluster: state.cluster(),
             displace: false,
@@ -141,7 +147,7 @@ impl World {
         claimed.and_then(|id| self.setup.node_of(id)).unwrap_or(self.victim())
     }
 
-    /// Ends the twin for good.
+    /// Kills the twin, and removes it so that it is never restarted.
     pub(super) fn end_twin(&mut self) {
         self.kill(Process::Twin, false);
         self.slots.remove(&Process::Twin);
@@ -187,7 +193,7 @@ impl World {
             .as_ref()
             .filter(|_| self.slots.contains_key(&Process::Twin) && !self.setup.has_replaced_twin_device())?;
         let original = Process::Node(self.original());
-        // The twin of a host that is gone is the only claimant.
+        // If the original node is lost or offline, only the twin claims the device, so there is no conflict to report.
         if self.losses.holds(original) {
             return None;
         }

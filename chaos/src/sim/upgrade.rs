@@ -20,28 +20,31 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// The share of processes that have the new program from the start. Without them a new member would seldom lead.
+/// Processes that start with the new version, per thousand. Without them, an upgraded metadata server would seldom be
+/// the leader.
 const AHEAD_PERMILLE: u32 = 300;
-/// How long a restart takes.
+/// The shortest and the longest time for which a process is down when its version is changed.
 const RESTART: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(300));
 
-/// Pause between two attempts to finish the upgrade, once all programs are installed.
+/// Pause between two attempts to raise the cluster's feature level, once the new version is installed everywhere.
 const FINISH_PAUSE: Duration = Duration::from_millis(500);
 
 /// The feature level that each simulated process runs, and the remaining upgrade plan.
 pub struct Levels {
     /// Whether this seed mixes levels.
     pub is_mixed: bool,
-    /// The highest level that a metadata server has applied.
+    /// The cluster's feature level: the highest that any metadata server has applied.
     pub cluster: Level,
-    /// Whether the operator tries to finish the upgrade, ready or not.
+    /// Whether the operator has begun to request the new feature level. This may be before all processes are upgraded,
+    /// to test that the request is refused then.
     may_finish: bool,
-    /// What a process runs from its next start on.
+    /// The feature level of the version that is installed for each process. It takes effect at the process's next
+    /// start.
     installed: BTreeMap<Process, Level>,
     running: BTreeMap<Process, Level>,
     /// The processes that have ever run the new program.
     tried: BTreeSet<Process>,
-    /// What the operator has yet to install, the last one first.
+    /// The installations that the operator has yet to make, in reverse order, so that the next one can be popped.
     plan: Vec<(Process, Level)>,
     pause: Duration,
     rng: Rng,
@@ -62,7 +65,7 @@ impl Levels {
         }
     }
 
-    /// The level of a process's program.
+    /// Returns the feature level of the software version that `process` runs.
     pub fn of(&self, process: Process) -> Level {
         match process {
             Process::RepairWorker(node) => self.of(Process::Node(node)),
@@ -70,7 +73,7 @@ impl Levels {
         }
     }
 
-    /// A process starts. Returns the level of its program.
+    /// Records that `process` starts, and returns the feature level of the version that it runs from now on.
     pub(super) fn start(&mut self, process: Process, options: &Options) -> Level {
         if !self.is_mixed || matches!(process, Process::RepairWorker(_)) {
             return self.of(process);
@@ -87,7 +90,8 @@ impl Levels {
         level
     }
 
-    /// Somebody who can't have agreed to the level of this state.
+    /// Returns the name of a metadata server, node or holder that does not support the feature level of `state`, if
+    /// there is one. The level must not have been raised then.
     fn left_behind(&self, state: &State) -> Option<String> {
         let level = state.feature_level();
         let mut members = state.members().keys().map(|id| Process::Meta(*id as u8 - 1));
@@ -101,14 +105,16 @@ impl Levels {
     }
 }
 
-/// A restart would be a second fault in a seed with a single one. A process that the operator may not restart has the
-/// new program from the start.
+/// Whether the operator may restart `process` to change its version. A seed that allows only one faulty node has no
+/// such restarts, which would be a second fault. A process that may not be restarted runs the new version from the
+/// start.
 fn may_restart(options: &Options, process: Process) -> bool {
     !matches!(process, Process::OldMeta(_)) && !options.single_fault
 }
 
 impl Ctx<'_> {
-    /// Passes a frame that this process sends or gets. An old program knows no newer version of the messages.
+    /// Checks a frame that this process sends or receives, and returns it unchanged. The seed fails if the message is
+    /// too new for the version that the process simulates.
     pub(super) fn pass(&mut self, envelope: Envelope) -> Envelope {
         if matches!(envelope.message, Message::TestOnly(_)) {
             self.out.push(Output::Count("new-level-messages"));
@@ -122,7 +128,8 @@ impl Ctx<'_> {
 }
 
 impl World {
-    /// The operator will upgrade all processes, take some or all back, and upgrade these again.
+    /// Plans and starts a rolling upgrade: the operator upgrades all processes, downgrades a random subset of them, and
+    /// upgrades those again.
     pub(super) fn begin_upgrade(&mut self) {
         let mut all = self.processes();
         all.retain(|it| !matches!(it, Process::RepairWorker(_)));
@@ -141,7 +148,8 @@ impl World {
         self.later(Duration::ZERO, Strike::Upgrade);
     }
 
-    /// The operator's next step.
+    /// Takes the next step of the rolling upgrade: may request the new feature level, and installs a version for the
+    /// next process and restarts it.
     pub(super) fn install_next(&mut self) -> Result<(), Violation> {
         if self.levels.cluster >= Level::TEST_ONLY {
             return Ok(());
@@ -187,7 +195,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the rise of the level, when the first metadata server has applied it.
+    /// If the metadata server `process` is the first to apply a higher feature level, checks that all servers, nodes
+    /// and holders support that level.
     pub(super) fn watch_level(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
@@ -199,7 +208,8 @@ impl World {
             return Err(self.broken("the level rises only when all have it", format!("{old} is old")));
         }
         self.levels.cluster = meta.state().feature_level();
-        // Nodes and clients that were not heard in time count as upgraded from here on. Such a member stops by itself.
+        // Nodes and clients that still run the old version without the leader knowing are treated as upgraded from now
+        // on. A metadata server keeps its level, because an old one must exit by itself.
         self.levels.running.retain(|it, _| matches!(it, Process::Meta(_)));
         *self.faulting.counts.entry("upgrades-finished").or_default() += 1;
         Ok(())

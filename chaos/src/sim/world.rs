@@ -28,16 +28,17 @@ use super::setup::Setup;
 use super::trace::Trace;
 use crate::checker::history::{History, Violation};
 
-/// Maximum number of timers of one process at one instant of virtual time. With more, it counts as stuck in a loop.
+/// Maximum number of timers that one process may handle at one instant of virtual time. A seed fails if there are more,
+/// because the process is then stuck in a loop.
 const TIMERS_AT_ONCE_MAX: u32 = 10_000;
 
-/// Number of blocks around the former end of a volume that guests use once it has grown.
+/// Number of blocks around the former end of a grown volume that are added to the blocks that guests use.
 pub(super) const GROWN_BLOCKS: u64 = 6;
 
 /// Time after which a process that has exited by itself is restarted.
 const EXIT_PAUSE: Duration = Duration::from_millis(500);
 
-/// The number of each order whose result nobody waits for.
+/// The order number for requests to the leader (`Input::Order`) whose result is only written to the trace.
 pub(super) const UNTRACKED_ORDER: usize = usize::MAX;
 
 /// An event in the simulator's schedule.
@@ -45,7 +46,8 @@ pub(super) const UNTRACKED_ORDER: usize = usize::MAX;
 #[allow(clippy::large_enum_variant, reason = "most events are of the large kind")]
 pub(super) enum Event {
     Net(NetEvent<Msg>),
-    /// The latency of a disk operation has passed. `run` identifies the run of the node that has submitted it.
+    /// The latency of a disk operation has passed. `run` identifies the run of the node process that submitted the
+    /// operation, so that the event is dropped if the node has restarted since.
     Disk {
         node: u8,
         run: u32,
@@ -62,18 +64,18 @@ pub(super) enum Event {
         volume: VolumeHandle,
         session: u32,
     },
-    /// The platform of a client closes a volume.
+    /// The virtualization platform closes a volume on a client, because the guest has lost its disk or can't get it.
     Close {
         client: u8,
         volume: VolumeHandle,
     },
-    /// The next fault, or the end of one.
+    /// A fault starts or ends.
     Nemesis(super::faulting::Strike),
-    /// Users do something with snapshots.
+    /// The simulated users take the next step of the snapshot workload.
     Users(super::snapshots::Turn),
-    /// The next turn of a seed about schedules.
+    /// The next action of the users, or the next fault, in a seed that tests snapshot and backup schedules.
     Schedules,
-    /// The next turn of the remote hosts.
+    /// The simulated remote hosts (NVMe initiators) send and receive their next messages.
     Initiators,
 }
 
@@ -119,11 +121,11 @@ pub(super) struct Session {
     pub(super) generation: Option<Generation>,
     /// Number of operations that have succeeded.
     pub(super) done: u64,
-    /// The size of the volume as its client knows it.
+    /// The size of the volume in bytes that the session's client was last told.
     pub(super) told_bytes: u64,
-    /// The source of the migration that has created this session. The guest begins once that session is over.
+    /// For the target of a migration: the index of the source session. The guest begins I/O once that session is over.
     pub(super) after: Option<usize>,
-    /// The last generation whose seals were checked on the devices.
+    /// The last generation for which `probe_seal` has checked that enough devices store it durably.
     pub(super) seal_probed: Option<Generation>,
 }
 
@@ -163,7 +165,7 @@ pub struct World {
     pub(super) schedule: Schedule<Event>,
     pub(super) net: Network<Msg>,
     pub(super) slots: BTreeMap<Process, Slot>,
-    /// What each metadata server knew when it last stopped. Checkers need that while none runs.
+    /// The state of each metadata server when it last stopped. Checkers use it while servers are down.
     pub(super) states_at_death: BTreeMap<Process, cairn_meta::state::State>,
     pub(super) disks: Vec<Disk>,
     pub(super) volumes: Vec<VolumeState>,
@@ -171,7 +173,8 @@ pub struct World {
     /// The index of the session, by client and handle.
     pub(super) handles: BTreeMap<(u8, VolumeHandle), usize>,
     pub(super) history: History,
-    /// The times at which guests' clients were granted volumes, or volumes have grown.
+    /// The times at which a guest's client attached a volume, or a volume grew. I/O may be slower after both events, so
+    /// `check_waits` allows it more time.
     pub(super) attaches: Vec<(VolumeId, Time)>,
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
@@ -460,7 +463,7 @@ impl World {
         let Some(slot) = self.slots.get_mut(&process).filter(|slot| slot.run == run) else {
             return Ok(());
         };
-        // This event is outdated: the process has set a later timer since.
+        // Ignore an outdated timer event: the process has set a later timer since.
         if slot.timer_at.is_some_and(|at| at > now) {
             return Ok(());
         }
@@ -545,7 +548,8 @@ impl World {
             Output::Attacked(None) => *self.faulting.counts.entry("attacks").or_default() += 1,
             Output::Attacked(Some(words)) => return Err(self.broken("a hostile peer is refused", words)),
             Output::TwinAdmitted(None) => self.end_twin(),
-            // The twin has the only copy of a disk that the operator has replaced.
+            // Admitting the twin (a cloned host) is correct if the operator has replaced the original disk, because the
+            // twin then has the only copy of that disk.
             Output::TwinAdmitted(Some(_)) if self.setup.has_replaced_twin_device() => self.end_twin(),
             Output::TwinAdmitted(Some(promise)) => {
                 return Err(self.broken(promise, format!("{process} admits {:?}", self.setup.twin)));
@@ -612,7 +616,7 @@ impl World {
         let Some(volume) = self.volumes.iter().position(|volume| volume.created.id == id) else {
             return;
         };
-        // A holder attaches to new groups as it does to a volume.
+        // A growth counts as an attach, because the holder must attach to any new groups before it can use them.
         self.attaches.push((id, self.schedule.now()));
         let layout = self.volumes[volume].created.volume.layout;
         let volume = &mut self.options.volumes[volume];
@@ -734,7 +738,8 @@ impl World {
 
     // Processes.
 
-    /// Starts a new run of `process`, unless it is running, lost or away.
+    /// Starts a new run of `process`. Does nothing if the process is running, or if its node is lost, is being kept
+    /// offline, or has not been added yet.
     pub(super) fn start(&mut self, process: Process) -> Result<(), Violation> {
         let now = self.schedule.now();
         let run = self.slots.get(&process).map_or(0, |slot| slot.run + 1);

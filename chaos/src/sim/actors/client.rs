@@ -44,17 +44,19 @@ use crate::sim::wire;
 /// A command from the simulator to a simulated client.
 #[derive(Clone, Debug)]
 pub enum ClientRequest {
-    /// Serve a volume.
+    /// Open a volume for a guest, under this handle.
     Open(VolumeHandle, VolumeId),
     /// Name the guest for which the volume with this handle is opened.
     Name(VolumeHandle, Named),
-    /// Make the guest of this handle a block device, with this policy and family.
+    /// Make the guest of this handle a block device, with this policy for obtaining the disk. The family identifies its
+    /// VM across migrations.
     Plug(VolumeHandle, PlugPolicy, Option<Family>),
-    /// The guest of this handle hands its disk over when it is closed (D6).
+    /// Mark the guest of this handle as the source of a migration, so that it hands its disk over to the target when
+    /// the handle is closed (rule D6).
     Migrate(VolumeHandle),
-    /// Serve a snapshot.
+    /// Open a snapshot for reading, under this handle.
     OpenSnapshot(VolumeHandle, Box<VolumeDescription>),
-    /// Repair a volume.
+    /// Attach a volume as a repair worker, under this handle.
     Repair(VolumeHandle, VolumeId),
     /// Close the volume or snapshot with this handle.
     Close(VolumeHandle),
@@ -64,7 +66,7 @@ pub enum ClientRequest {
     Submit(VolumeHandle, OpId, VolumeOp),
     /// Serve a volume to remote hosts, as the export with this index.
     ServeHosts(usize, VolumeId),
-    /// Handle a message on a path of a remote host.
+    /// Handle a message that a remote host has sent on this path (one connection to this client).
     FromHost(SessionId, HostMessage),
 }
 
@@ -106,17 +108,20 @@ pub struct ClientActor {
     asked: BTreeMap<u64, MetaRequest>,
     /// The attach requests in progress, by call.
     attaching: BTreeMap<u64, Attaching>,
-    /// For each open volume, the last request that may fence a guest. Earlier ones are withdrawn, as in production.
+    /// For each open volume, the latest attach request that may fence another guest. As in production, an earlier
+    /// request is withdrawn if it has not sent its attach command yet.
     wanted: BTreeMap<VolumeHandle, MetaRequestId>,
-    /// The starts and ends of holds (rule V9) during the current event. They are output after its replies.
+    /// The `HoldsBack` and `LetsGo` outputs of the current event, which tell when the client delays write
+    /// acknowledgements for a snapshot (rule V9). They are emitted after the event's replies to guests.
     hold_news: Vec<Output>,
     opening: BTreeMap<u64, (VolumeHandle, VolumeId, bool)>,
-    /// The calls with reports that are in flight, and whether each is a digest.
+    /// The calls in flight that report this client's attachments, each with whether it carries only a digest of the
+    /// reports.
     reporting: BTreeMap<u64, bool>,
     guests: guests::Guests,
     frontend: Option<portal::Frontend>,
     space: space::SpaceChecker,
-    /// The metadata server that has sent the last task, and gets the responses.
+    /// The metadata server that sent the last snapshot task. The client sends its responses to tasks there.
     leader: Process,
     /// For a repair worker: the id of its node, once the metadata servers have reported it.
     node: Option<NodeId>,
@@ -163,12 +168,14 @@ impl ClientActor {
                     self.core.handle(ctx.now, Event::Incarnation(card.clone()));
                 }
                 let answer = match answer {
-                    // Servers that a recovery has replaced know no newer snapshot, so the reader retries.
+                    // A server from before a metadata recovery does not know the snapshots taken since, so retry the
+                    // call.
                     Answer::Refused(it) if it.code == Code::SnapshotNotFound && matches!(from, Process::OldMeta(_)) => {
                         Answer::Later
                     }
                     _ if !self.opening.contains_key(&Caller::number(id)) => answer,
-                    // Servers that a recovery has replaced know no newer volume, so the start of the guest is retried.
+                    // A server from before a metadata recovery does not know the volumes created since, so retry the
+                    // call.
                     Answer::Volume(None) if matches!(from, Process::OldMeta(_)) => Answer::Later,
                     _ => answer.or_later(),
                 };
@@ -367,7 +374,8 @@ impl ClientActor {
                 Action::DeviceNotice { device, message: words } => ctx.note(format_args!("{device}: {words}")),
             }
         }
-        // The replies that a hold has kept back come before its end.
+        // Report the end of a snapshot's hold on acknowledgements only after the replies that the hold has delayed, so
+        // that the checker attributes them to the hold.
         ctx.out.append(&mut self.hold_news);
     }
 
@@ -516,7 +524,7 @@ impl ClientActor {
         call
     }
 
-    /// Makes this the client of the repair worker on `node`.
+    /// Records the id of the node whose repair worker uses this client. The client's reports carry that id.
     pub(super) fn cares_for(&mut self, node: Option<NodeId>) {
         self.node = node;
     }
@@ -578,7 +586,7 @@ impl ClientActor {
                 self.arrive(ctx, volume, placed.volume.guests.turn);
                 ctx.out.push(Output::Opened(volume));
             }
-            // A repair task may be older than the deletion of its volume.
+            // The volume may have been deleted since the leader assigned the repair task.
             Some(Answer::Volume(None)) if is_repair => ctx.out.push(Output::Closed(volume)),
             Some(Answer::Volume(None)) => ctx
                 .out
@@ -668,7 +676,8 @@ impl ClientActor {
     }
 }
 
-/// Converts a response that concerns a metadata recovery for the core. Returns `None` for all other responses.
+/// Converts a response of the metadata servers into the client core's type, if it concerns a recovery of the metadata.
+/// Returns `None` for all other responses.
 fn recovery_reply(question: &MetaCall, answer: &Answer) -> Option<Result<MetaReply, MetaError>> {
     Some(match (question, answer) {
         (_, Answer::Refused(refusal)) if refusal.code == Code::Recovering => {

@@ -1,4 +1,5 @@
-//! The codec threads of a simulated node: production's jobs complete late, in any order, and sometimes wrongly.
+//! Simulates a node's compression threads. They run the production jobs, but complete them late, in any order, and
+//! sometimes with a corrupt result.
 
 use cairn_proto::time::Time;
 use cairn_storage_node::store::{CodecJob, CodecResult};

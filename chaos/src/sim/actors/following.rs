@@ -17,9 +17,10 @@ use crate::sim::process::Process;
 /// A process's knowledge of metadata cluster incarnations, which is lost when the process exits.
 #[derive(Default)]
 pub struct Following {
-    /// The card of the highest incarnation that the process has heard of.
+    /// The card (signed announcement) of the newest metadata incarnation that the process has heard of. `None` if it
+    /// has heard of no recovery.
     pub card: Option<Rc<IncarnationCard>>,
-    /// The incarnation that came with the last message.
+    /// The newest metadata incarnation that the sender of the last received message knew.
     pub sender: ClusterIncarnation,
     /// Whether the process sends its messages to the servers that a recovery has replaced.
     pub is_misled: bool,

@@ -24,7 +24,8 @@ use super::Output;
 use crate::sim::keys;
 use crate::sim::process::Process;
 
-/// The principal of the hostile node. Meta gives it no task.
+/// The principal (authenticated identity) of the hostile node. The leader assigns it no repair task, so it must never
+/// be allowed to attach a volume.
 pub(super) const INTRUDER: &str = "intruder";
 
 /// The attackers' state for one device: captured messages and attacks in flight.
@@ -60,7 +61,8 @@ impl Hostile {
         }
     }
 
-    /// Captures an honest message. For some writes, returns an attack on their blocks.
+    /// Captures an honest client's `message` as material for attacks. For one write in five, tries to derive an attack
+    /// from it. `frozen` returns the version up to which a group's snapshots are immutable on this device.
     pub(super) fn sees(&mut self, message: &Message, frozen: impl Fn(GroupId) -> Version) -> Option<Attack> {
         match message {
             Message::Seal(seal) => {
@@ -154,7 +156,8 @@ fn against_group(rng: &mut Rng, mut join: Join, write: &Write) -> Option<Message
     Some(Message::Join(join))
 }
 
-/// Forges a view table (rule T2), or lowers its marks (rule T3). Also returns whether the device must refuse it.
+/// Forges a volume's table of snapshots (rule T2), or resets the version through which the replica counts as synced
+/// (rule T3). Returns the message, and whether the device must refuse it.
 fn against_table(rng: &mut Rng, mut views: Views, group: GroupIndex, frozen: Version) -> Option<(Message, bool)> {
     let committed = views.table.abort_attempt();
     let end = Version::end_of(views.holder.generation);

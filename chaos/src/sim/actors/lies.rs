@@ -21,7 +21,8 @@ use super::{Ctx, Output};
 use crate::sim::msg::Request;
 use crate::sim::process::Process;
 
-/// Maximum number of falsified calls to one run of a server. The limit lets the cluster converge afterwards.
+/// Maximum number of falsified requests that one run of a metadata server receives. The limit lets the cluster converge
+/// afterwards.
 const LIES_MAX: u32 = 60;
 
 /// State of the lying node and holder, and the ground truth needed to check the leader's decisions.
@@ -30,11 +31,13 @@ pub struct Lies {
     node: Process,
     left: u32,
     said: BTreeMap<(GroupId, DeviceId), Said>,
-    /// For each joining member: the lowest cut that an in-sync member has reported since the join.
+    /// For each joining member of a group: the snapshot version (cut) that it must have reached to be admitted. This is
+    /// the lowest cut that an in-sync member has reported since the join.
     owed: BTreeMap<(GroupId, DeviceId), Version>,
 }
 
-/// The last and the highest version up to which a device has reported a replica as frozen.
+/// What a device has reported about one replica: the latest and the highest version up to which its snapshots are
+/// complete and immutable (frozen).
 #[derive(Default)]
 struct Said {
     last: Version,
@@ -42,7 +45,7 @@ struct Said {
 }
 
 impl Lies {
-    /// Creates the liars for one run of the metadata server `index`.
+    /// Creates the lying node and holder for one run of the metadata server `index`.
     pub fn new(seed: u64, index: u8, run: u32) -> Lies {
         Lies {
             rng: Rng::stream(seed, &format!("lies-{index}-{run}")),
@@ -53,7 +56,8 @@ impl Lies {
         }
     }
 
-    /// Sees each request that reaches the leader, and falsifies some of those from the liars.
+    /// Inspects a request before the leader handles it, and sometimes falsifies it if it comes from the lying node or
+    /// is a holder's report.
     pub(super) fn intercept(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -82,7 +86,8 @@ impl Lies {
             Request::Attachments(request) if !request.reports.is_empty() => {
                 request.reports.iter_mut().for_each(|report| false_report(rng, report));
             }
-            // The node claims a replica of each group, with a proof that shows nothing, and ignores the response.
+            // The node claims to have a replica of every group, backs that with an empty volume record, and ignores the
+            // response.
             Request::Inventory(honest) => {
                 let claim = |group: &GroupId| HeldGroup {
                     volume_id: group.volume.0,
@@ -111,7 +116,7 @@ impl Lies {
         for (device, mark) in heartbeat.marks.iter().filter_map(internal::Mark::to_mark) {
             let said = self.said.entry((mark.group, device)).or_default();
             said.highest = said.highest.max(mark.frozen);
-            // The leader ignores an earlier run of a node, and keeps the answer that it has.
+            // The leader ignores heartbeats from an earlier run of a node, so they must not update `last` either.
             let is_heard = state
                 .nodes()
                 .get(&NodeId(heartbeat.node_id))
@@ -130,7 +135,8 @@ impl Lies {
                 .iter()
                 .filter_map(|member| Some(self.said.get(&(*id, *member))?.last));
             let Some(lowest) = cuts.min() else { continue };
-            // A liar can report a future version, which proves nothing about snapshots that are taken later.
+            // A lying node can report a future version. Round it down to the cut of an existing snapshot, because the
+            // report proves nothing about snapshots that are taken later.
             let lowest = state.volumes()[&id.volume].history.table.cut_up_to(lowest);
             for joiner in &group.joining {
                 let owed = self.owed.entry((*id, *joiner)).or_insert(lowest);
@@ -139,8 +145,8 @@ impl Lies {
         }
     }
 
-    /// Asks the leader to admit all joining members. It must refuse one that lacks a snapshot which all members have
-    /// (rule T3).
+    /// Asks the leader to admit all joining members to the in-sync sets, without proposing the result. Reports a
+    /// violation if the leader would admit one that lacks a snapshot which all in-sync members have (rule T3).
     fn admit_all(&mut self, ctx: &mut Ctx<'_>, leader: &mut Leader, cx: &Context<'_>, access: &Access) {
         let state = cx.state;
         self.lower_owed(state);
@@ -181,7 +187,8 @@ impl Lies {
         }
     }
 
-    /// Checks that a write quorum has confirmed each cut of `command`, so that the liar can't do so alone (rule T2).
+    /// Checks that a write quorum of each group has reported having each snapshot that `command` confirms. The lying
+    /// node must not be able to confirm a snapshot alone (rule T2).
     pub(super) fn check(&self, state: &State, command: &ConfirmSnapshots) -> Output {
         let wrong = command.cuts.iter().find_map(|&(volume, cut)| {
             let quorum = usize::from(state.volumes()[&volume].write_quorum);

@@ -1,7 +1,7 @@
 //! A simulated metadata server: production's Raft node, state machine and [`Leader`] on an in-memory log store.
 //!
-//! This file takes the place of the server's driver thread, and `requests` that of its gRPC handlers. Neither decides
-//! anything.
+//! This file replaces the server's driver thread, and the module `requests` replaces its gRPC handlers. Both only pass
+//! events on: the production code makes all decisions.
 
 pub(crate) mod credentials;
 mod requests;
@@ -53,7 +53,7 @@ pub struct MetaSetup {
     pub index: u8,
     /// Number of earlier starts of the process.
     pub run: u32,
-    /// Feature level of its program.
+    /// The feature level that the server's software version supports.
     pub level: Level,
     /// Id that the first leader gives to the cluster.
     pub cluster: ClusterId,
@@ -65,7 +65,7 @@ pub struct MetaSetup {
     pub log: MemoryLogStore,
     /// The cluster setting `rebuild-after` that the operator wants.
     pub rebuild_after: Duration,
-    /// Sizes of devices and groups, in a seed about space.
+    /// Fictitious sizes of devices and groups, in a seed that tests space balancing.
     pub sizes: Option<Sizes>,
     /// Random stream for the duration of flushes.
     pub rng: Rng,
@@ -83,9 +83,9 @@ enum Waiter {
         request: Request,
     },
     Leader(ProposalId),
-    /// The order with this number.
+    /// A simulated user, whose `Order` has this number.
     Order(usize),
-    /// The set-up of a new or recovered cluster.
+    /// The server itself, which is setting up a new or recovered cluster.
     Setup,
 }
 
@@ -93,7 +93,8 @@ enum Waiter {
 pub struct MetaActor {
     node: MetaNode<MemoryLogStore>,
     leader: Leader,
-    /// The sender information that accompanies each of this server's Raft messages, without the wall clock.
+    /// The description of this server that accompanies each of its Raft messages. The wall-clock time is sent
+    /// separately, because it changes.
     info: Rc<MemberInfo>,
     planted: Planted,
     cluster: ClusterId,
@@ -109,7 +110,8 @@ pub struct MetaActor {
     setup_at: Time,
     /// Whether a recovery has replaced this server. It then rejects all requests.
     is_superseded: bool,
-    /// Time of each node's last heartbeat under the current leader, for the checker of twins.
+    /// Time of each node's last heartbeat under the current leader. It is used to check that a cloned host (a twin)
+    /// can't take the device of a running node.
     heartbeats: BTreeMap<NodeId, Time>,
     lies: Option<Lies>,
     sizes: Option<Sizes>,
@@ -122,7 +124,7 @@ impl MetaActor {
     /// Creates a process that is about to start.
     ///
     /// # Panics
-    /// The log is unusable. Nothing in the simulation damages it.
+    /// If the log is unusable. Nothing in the simulation damages it.
     pub fn new(setup: MetaSetup) -> MetaActor {
         let id = u64::from(setup.index) + 1;
         let run = u64::from(setup.run) + 1;
@@ -187,7 +189,7 @@ impl MetaActor {
         self.node.is_ready_leader()
     }
 
-    /// Lets no further lie of a hostile peer reach this server.
+    /// Stops falsifying the requests that reach this server, in a seed with hostile peers.
     pub fn end_lies(&mut self) {
         self.lies = None;
     }
@@ -200,8 +202,8 @@ impl MetaActor {
         )
     }
 
-    /// Returns the commands that `cairn volume adopt --accept-loss` would cause now, for each volume with a loss.
-    /// Replicas that are kept for an operator are given up only `with_replicas`.
+    /// Returns the commands that `cairn volume adopt --accept-loss` would propose now, one for each volume with a loss
+    /// to accept. They discard the replicas that are kept for an operator's inspection only if `with_replicas` is set.
     pub fn acceptable_losses(&self, now: Time, unix_ms: u64, with_replicas: bool) -> Vec<AcceptLoss> {
         let cx = Context::of(&self.node, now, unix_ms);
         let cluster = self.leader.view(&cx);
@@ -277,7 +279,7 @@ impl MetaActor {
     pub(super) fn timeout(&self) -> Option<Time> {
         match self.writing_until {
             _ if self.is_superseded => None,
-            // A tick that is due during the write comes late.
+            // The server is blocked while it writes its log, so a tick that is due earlier waits until the write ends.
             Some(until) => Some(until),
             None => earliest([
                 self.node.poll_timeout(),
@@ -296,7 +298,8 @@ impl MetaActor {
             }
             self.drive(ctx);
         }
-        // A follower's tick only updates metrics, which the simulator does not have.
+        // Only tick `Leader` on the Raft leader. On a follower the tick only updates metrics, which the simulator does
+        // not have.
         while self.writing_until.is_none() && self.is_leader() && self.run_leader(ctx) {
             self.drive(ctx);
         }
@@ -341,12 +344,13 @@ impl MetaActor {
     fn run_leader(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let before = self.last_ticket;
         self.set_up(ctx);
-        // The simulator keeps no backups of the metadata in files, so they never get old.
+        // The simulator writes no metadata backup files. Pretend that one was just made, so that none is ever overdue.
         self.leader.record_metadata_backup(ctx.unix_ms);
         self.leader.tick(&Context::of(&self.node, ctx.now, ctx.unix_ms));
         while let Some(action) = self.leader.poll_action() {
             match action {
-                // An old program would not have the code that proposes a command of the new level.
+                // All simulated servers run the current code. Refuse a command above this server's feature level, which
+                // a real old version could not propose.
                 Action::Propose { id, entry } if entry.command.level() > self.info.program.level => {
                     self.leader
                         .handle_applied(id, Err(Refusal::new(Code::FeatureLevel, "this program is old")));
@@ -364,7 +368,8 @@ impl MetaActor {
         self.last_ticket > before
     }
 
-    /// Passes the leader's own decisions to the checkers that judge them.
+    /// Checks two kinds of command that the leader proposes by itself: moves that balance space, and confirmations of
+    /// snapshots in a seed with hostile peers.
     fn check_proposal(&self, ctx: &mut Ctx<'_>, command: &Command) {
         match (command, &self.sizes, &self.lies) {
             (Command::Replica(ReplicaCommand::MoveMember(moving)), Some(sizes), _)
@@ -443,7 +448,8 @@ impl MetaActor {
             if !has_more && !has_acted {
                 return;
             }
-            // The messages went out before the log was written, and the process may die here.
+            // Sometimes pause as if the log flush took time. The Raft messages have been sent already, so a crash
+            // during the pause can lose entries that peers have received.
             if self.flush > Duration::ZERO && self.rng.permille(300) {
                 self.writing_until = Some(ctx.now + self.rng.spread(self.flush));
                 return;
@@ -473,7 +479,7 @@ impl MetaActor {
                 (Some(Waiter::Order(number)), RequestOutcome::Applied(result)) => {
                     ctx.out.push(Output::OrderEnded(number, result.map(drop)));
                 }
-                // An order without a result is repeated.
+                // Nobody needs this outcome: users repeat an order that has no result, and `set_up` retries by itself.
                 (Some(Waiter::Order(_) | Waiter::Setup) | None, _) => {}
             },
             MetaAction::Leader { id, term } => {

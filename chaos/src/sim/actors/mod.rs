@@ -44,7 +44,7 @@ pub struct Ctx<'a> {
     pub following: &'a mut following::Following,
     /// The feature level of each process's program.
     pub levels: &'a super::upgrade::Levels,
-    /// The policy that nodes get with their heartbeats, in a seed with compression.
+    /// The compression policy that nodes apply after each heartbeat, in a seed with compression.
     pub compression_policy: &'a Arc<CompressionPolicy>,
     /// The simulated network, through which the process sends.
     pub net: &'a mut Network<Msg>,
@@ -81,7 +81,7 @@ pub enum Input {
     Guest(client::ClientRequest),
     /// A request to the operator.
     Operator(operator::OperatorRequest),
-    /// A user gives the order with this number to a metadata server.
+    /// A user's request to a metadata server, with the number under which its result is reported.
     Order(usize, meta::Order),
 }
 
@@ -96,7 +96,8 @@ pub enum Output {
     Device(VolumeHandle, cairn_client::fencing::api::DeviceState),
     /// A volume's attachment has this generation.
     Attached(VolumeHandle, Generation),
-    /// Reads of this attachment have begun to write blocks back (rule 70).
+    /// Reads of this attachment have begun to rewrite blocks on which the replicas disagree (rule 70). Such blocks may
+    /// appear in lists of changed blocks although no guest wrote them.
     WritesBack(VolumeHandle),
     /// An event of a client that serves remote hosts.
     Export(crate::initiators::ExportEvent),
@@ -123,7 +124,7 @@ pub enum Output {
     Grown(VolumeId, u64),
     /// The leader has carried out the order with this number, or has refused it.
     OrderEnded(usize, Result<(), cairn_meta::state::Refusal>),
-    /// A mover has done the work of a job, in a seed about the calendar or about sets.
+    /// A mover (a backup worker) has completed a job, in a seed that tests calendar schedules or backup sets.
     JobDone {
         /// The job as the leader has assigned it.
         job: Box<cairn_api::internal::MoverJob>,
@@ -132,13 +133,14 @@ pub enum Output {
     },
     /// A node can't use its device for this reason, and exits.
     Unusable(String),
-    /// A device has accepted a capability from another key than its owner's.
+    /// A device has not refused a capability from a peer other than its owner. The seed fails.
     Stolen(String),
     /// An attack of a hostile holder or node has ended. Has a description if the attack has succeeded.
     Attacked(Option<String>),
     /// The leader moves a replica to balance space. Has a description if that move is wrong.
     Moves(Option<String>),
-    /// A device has taken a copy that names an older table than its own.
+    /// A device has accepted copied blocks that were sent under an outdated table of snapshots (rule V16). The seed
+    /// fails.
     Crossed(String),
     /// A device has served a snapshot although it may lack some of its blocks.
     NotWhole(String),
@@ -146,11 +148,13 @@ pub enum Output {
     TooOld,
     /// An event that the report counts under this name.
     Count(&'static str),
-    /// An old program has received the described item, which is of the new feature level.
+    /// A process that simulates the old software version has received the described item, which only the new version
+    /// can parse. The seed fails.
     Unreadable(String),
     /// A write has failed for lack of space, and should have waited.
     NoSpace(String),
-    /// The leader would admit the twin. Has the promise that this would break, if any.
+    /// The leader would accept the registration of the twin (a cloned host). Contains the guarantee that this would
+    /// violate, if any.
     TwinAdmitted(Option<&'static str>),
     /// The process has noticed the described inconsistency between components. The seed fails.
     Violation(String),
@@ -168,7 +172,7 @@ pub enum Actor {
     Meta(Box<meta::MetaActor>),
     /// A mover, which executes backup jobs.
     Mover(Box<mover::MoverActor>),
-    /// A node on a copy of a device.
+    /// A second node process, which runs on a cloned host and claims the original's device.
     Twin(Box<twin::TwinActor>),
     /// The operator, who creates volumes and drains nodes.
     Operator(Box<operator::OperatorActor>),

@@ -20,10 +20,11 @@ use crate::sim::network::Delivery;
 pub const STORE: &str = "store";
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const JOB_DURATION: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(25));
-/// Longest duration of a job in a seed about the calendar, whose days last only seconds.
+/// Longest duration of a job in a seed that tests calendar schedules, where a simulated day lasts only seconds.
 const CALENDAR_JOB_DURATION: Duration = Duration::from_secs(3);
 const FAILURE_PERMILLE: u32 = 150;
-/// Share of the backups of a seed about the calendar that lack a block.
+/// Backups that report unreadable data while the faults last, per thousand. Only for seeds that test calendar
+/// schedules.
 const INCOMPLETE_PERMILLE: u32 = 300;
 
 /// A simulated mover process.
@@ -32,7 +33,7 @@ pub struct MoverActor {
     id: u64,
     caller: Caller,
     rng: Rng,
-    /// World time until which jobs may fail.
+    /// The simulator's virtual time until which jobs may fail.
     fails_until: Time,
     /// The leased jobs, each with the time at which its work is done.
     jobs: BTreeMap<u64, (MoverJob, Time)>,
@@ -122,7 +123,8 @@ impl MoverActor {
 
     fn handle_response(&mut self, ctx: &Ctx<'_>, (_, answer): Ended) {
         self.report_at = Some(ctx.now + REPORT_INTERVAL);
-        // If a result was lost, the leader leases its job again.
+        // Only the response to a periodic report lists jobs. A job result that was lost needs no retry, because the
+        // leader leases that job again.
         let Some(Answer::Jobs(leased)) = answer else { return };
         self.jobs.retain(|id, _| leased.iter().any(|job| job.id == *id));
         for job in leased {

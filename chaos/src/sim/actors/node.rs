@@ -51,7 +51,7 @@ pub struct NodeSetup {
     pub index: u8,
     /// Number of earlier starts of the process.
     pub run: u32,
-    /// Feature level of its program.
+    /// The feature level that the node's software version supports.
     pub level: Level,
     /// Number of metadata servers.
     pub metas: u8,
@@ -67,7 +67,7 @@ pub struct NodeSetup {
     pub may_grow: bool,
     /// Name of the node's rack.
     pub rack: String,
-    /// The fictitious sizes that the node reports, in a seed about space.
+    /// The fictitious sizes that the node reports, in a seed that tests space balancing.
     pub sizes: Option<Sizes>,
     /// Limits of the replica host.
     pub host: HostLimits,
@@ -83,15 +83,15 @@ pub struct NodeSetup {
 
 /// The store implementation with which a simulated node starts.
 pub enum StoreChoice {
-    /// Production's store, which opens the device.
+    /// The production store with these limits. It opens the simulated disk.
     Production(StoreLimits),
-    /// The model of a store.
+    /// A simple in-memory reference store.
     Model(ModelStore),
 }
 
 enum Stage {
     Opening(Box<Store>),
-    /// The node uses the model of a store, and has not been started yet.
+    /// The node uses the `ModelStore`, which needs no opening, and waits for `start`.
     Ready(Box<ModelStore>),
     Serving(Box<dyn Host>),
     Dead,
@@ -161,26 +161,29 @@ pub struct NodeActor {
     caller: Caller,
     /// The id that the metadata servers have given to the node.
     registered: Option<NodeId>,
-    /// The commit in its latest registration, and whether that confirms a loss.
+    /// The device's commit number in the node's latest registration, and whether that registration confirmed that the
+    /// device has lost writes.
     registering: (cairn_proto::ids::CommitSeq, bool),
     /// Time of the node's next registration or heartbeat.
     beat_at: Option<Time>,
-    /// The call with its inventory that is in flight, and that request.
+    /// The call in flight that reports the device's replicas, with its request, which may have to be sent again.
     inventory: Option<(u64, Box<internal::ReportInventoryRequest>)>,
-    /// The call with its space usage that is in flight.
+    /// The call in flight that reports the space used by the device's replicas.
     usage_call: Option<u64>,
     asked_marks: Vec<Mark>,
     write_checks: Vec<WriteCheck>,
     held: cairn_api::held::HeldSender,
-    /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
+    /// The report of the device's volumes for a metadata recovery, while it is in progress: the call with the current
+    /// page, the metadata incarnation that the report is for, and the volumes not sent yet.
     reporting: Option<(u64, ClusterIncarnation, Vec<VolumeReport>)>,
-    /// Number of attempts so far to use a stolen capability on this node.
+    /// Number of connections that the simulator has made to this node for attacks and checks. It gives each a unique
+    /// id, and selects the kind of the next theft.
     thefts: u64,
-    /// The cuts for which `read_later_cut` has already repeated a read.
+    /// The snapshot versions (cuts) for which `read_later_cut` has run already. It runs once for each.
     cuts_tried: BTreeSet<Version>,
     tables: super::tables::TableWatch,
     hostile: Option<Hostile>,
-    /// The hostile node's open call to meta.
+    /// The call in flight with which the hostile node asks the metadata servers to attach a volume.
     hostile_call: Option<u64>,
 }
 
@@ -308,7 +311,8 @@ impl NodeActor {
         earliest([stage, codec, self.caller.timeout(), self.beat_at])
     }
 
-    /// Returns the replica host, if it runs on production's store. The model of a store has no formats.
+    /// Returns the replica host if it runs on the production store. Feature levels, compression and growth do not apply
+    /// to the model store, which has no on-disk format.
     fn real_host(&mut self) -> Option<&mut DeviceHost> {
         let Stage::Serving(host) = &mut self.stage else {
             return None;
@@ -316,7 +320,7 @@ impl NodeActor {
         (&mut **host as &mut dyn Any).downcast_mut()
     }
 
-    /// Returns the node's host, for checks, if it serves on production's store.
+    /// Returns the replica host for the checkers to inspect, if it is serving and runs on the production store.
     pub(in crate::sim) fn device_host(&self) -> Option<&DeviceHost> {
         let Stage::Serving(host) = &self.stage else { return None };
         (&**host as &dyn Any).downcast_ref()
@@ -457,7 +461,8 @@ impl NodeActor {
         }
     }
 
-    /// Sends `attack` to the device. Its connection is not a guest's, so it does not displace the honest one.
+    /// Sends `attack` to the device on a new connection. The connection's purpose is `Repair`, so that it does not
+    /// displace the honest guest's connection.
     fn attack(&mut self, ctx: &mut Ctx<'_>, attack: Attack) {
         let (Stage::Serving(host), Some(hostile)) = (&mut self.stage, &mut self.hostile) else {
             return;
@@ -478,7 +483,8 @@ impl NodeActor {
         hostile.open.insert(conn, attack);
     }
 
-    /// Repeats a read as if a later attempt had closed the same layer, and the device had missed that.
+    /// Checks that the device refuses a snapshot read that it may lack data for. Repeats `read` with a far later cut,
+    /// as if a later snapshot attempt had closed the same layer and the device had missed that.
     fn read_later_cut(&mut self, ctx: &mut Ctx<'_>, mut read: ReadSnapshot) {
         read.cut = Version::from_bits(Version::MAX.to_bits() - 1);
         let words = format!(
@@ -494,8 +500,8 @@ impl NodeActor {
         }
     }
 
-    /// A thief tries a capability that its owner has just shown. The thief needs no time and no random numbers, so the
-    /// rest of the seed does not depend on it.
+    /// Checks that the device refuses `capability` from a peer other than its owner, who has just presented it. The
+    /// check uses no virtual time and no random numbers, so it does not affect the rest of the seed.
     fn steal(&mut self, ctx: &mut Ctx<'_>, capability: Capability) {
         let (thief, messages) = keys::theft(self.thefts, capability, self.setup.cluster, self.setup.device);
         let result = self.refusal_of(ctx, Some(thief), messages);
@@ -505,7 +511,8 @@ impl NodeActor {
         }
     }
 
-    /// Sends messages on a connection of their own. Returns how the device refuses the last one, or what else it does.
+    /// Sends `messages` to the device on a new connection. Returns the error with which the device refuses the last
+    /// one. If it does not refuse, or has side effects, returns those effects as `Err`.
     fn refusal_of(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -744,12 +751,14 @@ impl NodeActor {
         let mut run = [0; 16];
         run[..4].copy_from_slice(&self.setup.run.to_le_bytes());
         run[4] = self.setup.index;
-        // Zeroes mean that a node has not registered since a recovery.
+        // Keep the id nonzero, because an id of all zeroes means that a node has not registered since a metadata
+        // recovery.
         run[5] = 1;
         run
     }
 
-    /// Sends a heartbeat, and in a seed about space the usage of its replicas.
+    /// Sends a heartbeat, or registers the node if that is needed first. In a seed that tests space balancing, also
+    /// reports the sizes of the replicas.
     fn beat(&mut self, ctx: &mut Ctx<'_>) {
         let (Some(node), Some(status)) = (self.registered, self.status().filter(|it| !it.needs_check())) else {
             return self.register(ctx);
@@ -776,7 +785,8 @@ impl NodeActor {
             Stage::Serving(host) => host.check_writes(ctx.now, &self.write_checks),
             _ => Vec::new(),
         };
-        // The simulator has no system disk, so the writes count as saved at once.
+        // A real node saves discarded writes to files on its system disk (rule FD11). The simulator has no such disk,
+        // so they count as saved at once.
         let checked = checked.into_iter().map(|(check, found)| match found.as_deref() {
             Ok(found @ []) => check.result(Ok((found, String::new()))),
             Ok(found) => check.result(Ok((found, "salvage".to_string()))),
@@ -888,7 +898,8 @@ impl NodeActor {
         self.inventory = Some((call, request));
     }
 
-    /// Drops the replicas that the leader has named, or sends `request` again with the proof that the leader wants.
+    /// Deletes the replicas that the leader's `response` lists as obsolete. If the leader asks for the device's record
+    /// of a volume as proof, sends `request` again with that record.
     fn handle_inventory_response(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -910,7 +921,8 @@ impl NodeActor {
         }
     }
 
-    /// The process and its device follow the higher of their incarnations.
+    /// Exchanges the newest known metadata incarnation between the process and its device, so that both follow the
+    /// newer one.
     fn spread_incarnation(&mut self, ctx: &mut Ctx<'_>) {
         let Stage::Serving(host) = &mut self.stage else { return };
         host.durable_incarnation().inspect(|card| ctx.following.hear_of(card));
@@ -919,7 +931,8 @@ impl NodeActor {
         }
     }
 
-    /// Sends the next page of a listing. A page has one volume, so that faults strike between pages.
+    /// Reports the next of the device's volumes to metadata servers that are recovering. Each page has only one volume,
+    /// so that faults can occur between pages.
     fn send_page(&mut self, ctx: &mut Ctx<'_>, incarnation: ClusterIncarnation, mut rest: Vec<VolumeReport>) {
         let page = NoteFound {
             level: self.real_host().map(|host| host.level()).unwrap_or_default(),

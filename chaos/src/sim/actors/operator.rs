@@ -48,17 +48,17 @@ pub struct Created {
 pub struct OperatorActor {
     caller: Caller,
     spread: Spread,
-    /// The volumes that are still to be created, the last first.
+    /// The volumes that are still to be created, in reverse order, so that the next one can be popped.
     todo: Vec<VolumeOptions>,
     unresponsive: Vec<DeviceId>,
     /// The volumes that were created for the current request.
     created: Vec<Created>,
     count: usize,
     retry_at: Option<Time>,
-    /// The unresponsive devices of the last request to grow.
+    /// The devices that the last `Grow` request named as unresponsive. They get no new groups.
     gone: Vec<DeviceId>,
     growing: BTreeMap<u64, (VolumeId, u64)>,
-    /// Whether each node should be draining. An entry stays until the servers have decided on it.
+    /// The wanted drain state of each node. An entry stays until the metadata servers have applied or refused it.
     drains: BTreeMap<NodeId, bool>,
     draining: BTreeMap<u64, (NodeId, bool)>,
     tries: BTreeSet<u64>,
@@ -90,7 +90,8 @@ impl OperatorActor {
                 self.todo = volumes.into_iter().rev().collect();
                 self.create(ctx);
             }
-            // A volume has one growth in flight at a time, because a late one must not ask for a smaller size.
+            // Ignore the request while another resize of this volume is in flight: if reordered, the older one would
+            // ask to shrink it.
             Input::Operator(OperatorRequest::Grow(id, ..))
                 if self.growing.values().any(|(growing, _)| *growing == id) => {}
             Input::Operator(OperatorRequest::Grow(id, size_bytes, unresponsive)) => {
@@ -105,7 +106,8 @@ impl OperatorActor {
             }
             Input::Operator(OperatorRequest::Drain(node, drain)) => {
                 self.drains.insert(node, drain);
-                // A node has one request in flight at a time, because the network could reorder two.
+                // Send only one drain request per node at a time, because the network could reorder two. `drained`
+                // sends the newest wanted state afterwards.
                 if !self.draining.values().any(|(asked, _)| *asked == node) {
                     self.drain(ctx, node, drain);
                 }
@@ -192,12 +194,12 @@ impl OperatorActor {
         self.draining.insert(call, (node, drain));
     }
 
-    /// Handles the response to the start or end of a drain. A refusal is accepted if the node's replicas have no other
-    /// place.
+    /// Handles the response to a request to start or end a drain. A refusal because no other device can take the node's
+    /// replicas is not a violation.
     fn drained(&mut self, ctx: &mut Ctx<'_>, (node, asked): (NodeId, bool), answer: Option<Answer>) {
         let wanted = self.drains.get(&node).copied();
         match answer {
-            // A recovery has given the node another id.
+            // A recovery of the metadata has given the node another id, so drop the request.
             Some(Answer::Refused(refusal)) if refusal.code == Code::NodeNotFound && ctx.following.card.is_some() => {
                 self.drains.remove(&node);
             }

@@ -21,7 +21,8 @@ use crate::sim::process::Process;
 
 /// Interval at which the worker asks the leader for tasks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The bit that distinguishes the numbers of the worker's own calls from those of its client.
+/// The bit that is set in the numbers of the worker's own calls. It distinguishes their responses from those to the
+/// calls of the embedded `ClientActor`.
 const OWN_CALL: u64 = 1 << 31;
 
 /// A simulated repair worker process, which attaches volumes that no client holds in order to repair them.
@@ -32,7 +33,7 @@ pub struct RepairWorkerActor {
     caller: Caller,
     plan: Plan,
     paths: PathChecker,
-    /// The call that reports the last round of checks, while it is open.
+    /// The call in flight that reports the last round of network path checks.
     paths_call: Option<u64>,
     /// The volumes under repair, each with its generation once it is attached.
     working: BTreeMap<VolumeHandle, (VolumeId, Option<Generation>)>,

@@ -1,8 +1,9 @@
-//! Monitors a device's frames to check rule V16 directly. A copy that crosses a layer merge does harm only in a very
-//! rare order of events, so the simulator also requires that the device rejects it.
+//! Monitors a device's frames to check rule V16 directly: the device must reject copied blocks that were sent under an
+//! outdated view table (a volume's list of snapshots). Accepting them corrupts data only in a very rare order of
+//! events, so the check of the guests' reads would seldom notice it.
 //!
-//! Rule G2 is checked here too, because its violation would otherwise go unnoticed: a device rejects a write below the
-//! cut, and the next attachment hides that the guest had to wait.
+//! Rule G2 is checked here too: a holder's writes must have versions above the last snapshot's cut. A violation would
+//! otherwise go unnoticed, because the device rejects the write and the next attachment repeats it.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +18,16 @@ type Stamp = (Generation, TableNumber);
 pub(super) struct TableWatch {
     /// The newest table of each volume that the device has acknowledged.
     viewed: BTreeMap<VolumeId, Stamp>,
-    /// The head and the last cut of the last table on each connection.
+    /// The writable layer (head) and the newest snapshot's version (cut) in the last view table that each holder sent
+    /// on each connection.
     heads: BTreeMap<(ConnId, VolumeId, Generation), (Layer, Version)>,
-    /// The tables, and the copies under an outdated table, to which the device has not responded.
+    /// The requests to which the device has not responded yet: new view tables, and copies that name an outdated table.
     open: BTreeMap<(ConnId, Correlation), (VolumeId, Stamp)>,
 }
 
 impl TableWatch {
-    /// Describes the violation, if a holder writes to its head with a version that belongs to a snapshot.
+    /// Records a view table, or checks a write against the last one. Describes the violation if a holder writes to the
+    /// current layer (the head) with a version that belongs to a snapshot.
     pub(super) fn below_cut(&mut self, conn: ConnId, envelope: &Envelope) -> Option<String> {
         match &envelope.message {
             Message::Views(views) => {

@@ -1,5 +1,5 @@
-//! A simulated twin: a second node process on a copy of a device. No client ever learns its address, so it only
-//! registers, again and again.
+//! A simulated twin: a second node process that runs on a cloned host, with a copy of the original's device. It only
+//! tries to register, repeatedly. It serves no I/O, because no client ever learns its address.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The checkers of a seed about the calendar.
+//! The checks for seeds that test calendar schedules: runs start in their time window, and retention deletes the right
+//! snapshots and backups.
 
 use cairn_api::admin::JobKind;
 use cairn_api::internal::MoverJob;
@@ -21,11 +22,12 @@ use crate::sim::world::World;
 
 const IN_WINDOW: &str = "a run starts only in its window, and once";
 const RETAINED: &str = "nothing is deleted before its time";
-/// Difference in milliseconds that the leader's time may have from the true one: clocks within the tolerance count as
-/// agreeing, and a reading from before a skip stays in use for some seconds.
+/// Maximum difference between the leader's time and the true time, in milliseconds. Clocks within the tolerance count
+/// as agreeing, and the leader uses an old reading for some seconds after the simulator skips time ahead.
 const SLACK_MS: u64 = 2 * CLOCK_TOLERANCE_MS;
 
-/// Returns the Unix time in milliseconds at which the leader has decided on the request `id`, by its own account.
+/// Returns the Unix time in milliseconds, by the leader's clock, at which the leader created the request `id`. The
+/// upper half of the id holds that time.
 fn decided_ms(id: RequestId) -> u64 {
     (u128::from_be_bytes(id.0) >> 64) as u64
 }
@@ -57,7 +59,8 @@ fn last_backup(state: &State, id: VolumeId) -> Option<&BackupRecord> {
 }
 
 impl World {
-    /// Checks the new runs and deletions, if the metadata server `process` has applied entries that no other has.
+    /// Checks the scheduled runs and deletions that are new in the state of the metadata server `process`, if that
+    /// state is newer than the last one checked.
     pub(in crate::sim) fn watch_calendar(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
@@ -85,7 +88,7 @@ impl World {
             let Some(id) = job.spec.owner else { continue };
             match job.spec.kind {
                 backups::JobKind::Backup => {
-                    // A backup that has failed is repeated within its window.
+                    // A failed backup is retried within the same window, so a second start is allowed after a failure.
                     let has_failed = old.backups().series_of(id).any(|(_, it)| it.failing().is_some());
                     let last_ms = last_backup(&old, id).filter(|_| !has_failed).map(|it| it.time_ms);
                     self.check_start("a backup", id, job.request, last_ms)?;
@@ -102,7 +105,8 @@ impl World {
         if let Some((_, new)) = scheduled(after).find(|(layer, _)| last.is_none_or(|last| last.0 < *layer)) {
             self.check_start("a snapshot", id, new.request, last.map(|(_, it)| it.taken_ms))?;
         }
-        // One step may have taken a snapshot, and deleted those that it has replaced.
+        // The new entries may have both taken a snapshot and deleted older ones. Judge the deletions against the old
+        // and the new snapshots together.
         let mut both = before.clone();
         both.history
             .snapshots
@@ -116,7 +120,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the run that `request` has started. `last_ms` is the timestamp of the schedule's previous run.
+    /// Checks that the scheduled run with the id `request` started inside its window, and is the first in that window.
+    /// `last_ms` is the timestamp of the schedule's previous run.
     fn check_start(
         &mut self,
         run: &str,
@@ -155,7 +160,8 @@ impl World {
         Err(self.broken(RETAINED, message))
     }
 
-    /// Carries out in the store a job that a mover has completed, and checks what it deletes.
+    /// Applies a job that a mover has completed to the catalog of the simulated backup store, and checks that retention
+    /// deletes no backup too early.
     pub(in crate::sim) fn store_job(&mut self, job: &MoverJob, lost_bytes: u64) -> Result<(), Violation> {
         let id = VolumeId(job.volume_id);
         let owner = Owner {
@@ -187,7 +193,7 @@ impl World {
                     ..Backup::default()
                 };
                 all.push(backup.clone());
-                // The name is taken if another mover has done this job before.
+                // `add` fails if another mover has already stored this job's backup. Nothing is deleted then.
                 catalog
                     .add(backup, Some(&retention).filter(|it| it.keep > 0))
                     .unwrap_or_default()
@@ -238,7 +244,8 @@ impl World {
                 return Some(format!("volume {id} has no snapshot at {}: {rules:?}", utc(now_ms)));
             }
             let failure = state.backups().series_of(*id).find_map(|(_, it)| it.failure.as_ref());
-            // The pause after a failure counts from its timestamp, which a wrong clock may have put near this stop.
+            // A failed backup is retried only after a pause that counts from the failure's timestamp. A wrong clock may
+            // have put that timestamp close to the present time, and then no backup is due yet.
             let is_pausing = failure.is_some_and(|(failed_ms, _)| failed_ms.abs_diff(now_ms) < BACKUP_RETRY_MS);
             if !is_pausing
                 && last_backup(state, *id).is_none_or(|it| !is_today(it.time_ms) && !it.is_current(Some(volume)))
@@ -249,7 +256,7 @@ impl World {
         None
     }
 
-    /// Describes a verification or deletion that is due at the last stop and has not happened.
+    /// Describes a verification or deletion that should have happened by the end of the seed, and has not.
     pub(super) fn missing_upkeep(&self) -> Option<String> {
         let calendar = &self.calendar;
         let state = &calendar.checked.1;
@@ -278,7 +285,8 @@ impl World {
         }
         let mut purged = calendar.purged_ms.keys();
         let pending = purged.find(|id| {
-            // The cluster knows of no backups if the result of the volume's only one came after the purge.
+            // Skip a volume whose only backup finished after the volume was purged. The cluster does not know of that
+            // backup, and so can't expire it.
             let jobs = state
                 .backups()
                 .ended

@@ -1,9 +1,10 @@
-//! Seeds about schedules with a start time, and about retention by age and by day, week and month.
+//! Seeds that test schedules with a start time, and retention by age and by day, week and month.
 //!
-//! The true time skips from one *stop* to the next, so that minutes of simulation cover the days around a change of
-//! daylight saving time. Some stops are inside the schedules' window, and the others just outside. The faults are those
-//! of `schedules.rs`, including the wrong clocks. The movers' results go into real catalogs, and so through
-//! production's retention. The promises, by the true time:
+//! To cover the days around a change of daylight saving time in minutes of simulation, the true time skips from one
+//! chosen date and time (a *stop*) to the next. Some stops are inside the window in which the schedules may start, and
+//! the others just outside. The faults are those of `schedules.rs`, including wrong wall clocks. The movers' results go
+//! into real backup catalogs, so the production code applies the retention rules. Measured by the true time, the seeds
+//! check:
 //!
 //! 1. A run starts only in its window, and once in each.
 //! 2. Nothing is deleted that a retention rule keeps.
@@ -40,34 +41,38 @@ use crate::checker::history::Violation;
 pub(super) const BACKUPS: &str = "nightly-backups";
 /// Name of the schedule that takes snapshots of all volumes.
 const SNAPSHOTS: &str = "nightly-snapshots";
-/// Number of days that the stops cover.
+/// Number of consecutive days that a seed visits around the change of daylight saving time.
 const DAYS: u64 = 16;
 /// Time in milliseconds for which the backups of a deleted volume stay.
 const DELETED_KEPT_MS: u64 = 2 * DAY;
 const VERIFY_EVERY_MS: u64 = 3 * DAY;
-/// Virtual time spent at a stop inside the window, and at one outside.
+/// Virtual time that the simulation runs after each skip of the date: if the schedules' window is open then, and if it
+/// is closed.
 const STAY: (Duration, Duration) = (Duration::from_secs(12), Duration::from_secs(3));
-/// Virtual time in which the work of one stop must be done: a mover's lease, a failed snapshot's timeout and its pause.
+/// Virtual time in which the work that is due after a skip of the date must be done. It covers the expiry of a mover's
+/// lease, the timeout of a failed snapshot, and the pause before its retry.
 const WORK_BOUND: Duration = Duration::from_secs(300);
 
-/// The users and checkers of a seed about the calendar.
+/// The state of the simulated users and of the checks, in a seed that tests calendar schedules.
 pub(super) struct Calendar {
     rng: Rng,
     /// The settings of the backup schedule. Those of the snapshot schedule differ only in `keep`.
     rules: Rules,
-    /// The stops that are still to come, as Unix times in milliseconds.
+    /// The dates to which the true time has yet to skip (the stops), as Unix times in milliseconds.
     stops: VecDeque<u64>,
-    /// Virtual time at which the next stop is due.
+    /// Virtual time at which the true time skips to the next entry of `stops`.
     leave_at: Time,
-    /// Total time in milliseconds that was skipped, at first that up to the seed's date.
+    /// Total time in milliseconds by which the true time has skipped ahead. It starts as the offset to the seed's first
+    /// date.
     pub(super) skipped_ms: u64,
-    /// The true times at which the cluster has run. The last range has no end.
+    /// The periods of true time that were simulated and not skipped, as Unix times in milliseconds. The last one has no
+    /// end.
     visited: Vec<Range<u64>>,
     /// Number of volumes that users have requested. It makes their names unique.
     requested: u32,
     /// The newest state that was checked, with its log index.
     checked: (u64, State),
-    /// The contents of the store.
+    /// The catalog of each volume's backups in the simulated backup store.
     catalogs: BTreeMap<VolumeId, Catalog>,
     /// For each purged volume, the Unix time in milliseconds at which its time in the trash ended.
     purged_ms: BTreeMap<VolumeId, u64>,
@@ -78,7 +83,7 @@ impl Calendar {
         let mut rng = Rng::stream(seed, "calendar");
         let rules = Rules {
             change: *rng.pick(&CHANGES),
-            // Most of these are skipped or repeated in some zone.
+            // Most of these start times fall into an hour that daylight saving time skips or repeats in some zone.
             minute: *rng.pick(&[0, 90, 120, 150, 150, 23 * 60 + 45]),
             window_ms: *rng.pick(&[20 * MINUTE, 20 * MINUTE, 4 * HOUR]),
             keep: rng.below(3) as u32,
@@ -101,7 +106,8 @@ impl Calendar {
         }
     }
 
-    /// Returns whether the start time lies inside an hour that the seed's change of the clocks repeats.
+    /// Returns whether the schedules' start time occurs twice on the day on which the seed's zone turns its clocks
+    /// back.
     pub(super) fn repeats_start(&self) -> bool {
         let change_ms = self.rules.change.unix_ms;
         let day = self.rules.day_of(change_ms - 1);
@@ -153,7 +159,8 @@ impl Calendar {
     }
 }
 
-/// Returns the stops of the days around the change: for each day one inside the window, and often one outside.
+/// Returns the Unix times in milliseconds to which the seed skips: three around the change of daylight saving time, and
+/// for each day one inside the schedules' window and often one just before or after it.
 fn stops(rules: &Rules, rng: &mut Rng) -> VecDeque<u64> {
     let change_ms = rules.change.unix_ms;
     let first_day = rules.day_of(change_ms) - rng.within(2, DAYS - 2);
@@ -175,11 +182,12 @@ fn stops(rules: &Rules, rng: &mut Rng) -> VecDeque<u64> {
 }
 
 impl Options {
-    /// Configures a seed about the calendar.
+    /// Configures a seed that tests calendar schedules.
     pub(super) fn use_calendar(&mut self) {
         self.use_schedules();
         self.calendar = true;
-        // The faults must last as long as the movers fail jobs.
+        // The phase with faults ends early at `ops_max` operations. Raise the limit, so that the phase lasts as long as
+        // the movers fail jobs.
         self.ops_max = 2000;
     }
 }
@@ -211,7 +219,8 @@ impl World {
         ));
     }
 
-    /// Goes to the next stop if it is time, lets users do one thing, and perhaps injects a fault.
+    /// Skips to the next date if that is due. Then sets the schedules up if they are missing, or else may inject a
+    /// fault, or create or delete a volume.
     pub(super) fn calendar_turn(&mut self) -> Result<(), Violation> {
         if self.now() >= self.calendar.leave_at
             && let Some(stop_ms) = self.calendar.stops.pop_front()
@@ -244,7 +253,8 @@ impl World {
             calendar.requested += 1;
             create_volume(&format!("spare-{}", calendar.requested), CHUNK_BYTES).into()
         } else if calendar.catalogs.contains_key(spares[1]) {
-            // The first spare volume stays idle to the end, and must keep its only backup.
+            // Delete only the second volume without a guest. The first stays idle to the end, to test that its only
+            // backup is kept.
             TrashVolume {
                 volume: VolumeRef::Id(*spares[1]),
                 force: false,
@@ -258,12 +268,13 @@ impl World {
         self.tell_leader(Order::Command(command))
     }
 
-    /// Visits the remaining stops without faults, and then two that are so late that all ages have passed. Checks at
-    /// each that its work gets done. The clocks must be correct.
+    /// Skips to the remaining dates without faults, and then twice by ten more days, so that all retention periods
+    /// pass. Checks after each skip that the due work gets done. All clocks must have been corrected before.
     pub(super) fn finish_calendar(&mut self) -> Result<(), Violation> {
         const PROMISE: &str = "a due job runs in the end";
         let poll = Duration::from_secs(1);
-        // Runs that were requested before the faults ended may still get a wrong timestamp.
+        // Let the runs finish that were requested before the faults ended, because they may still get a wrong
+        // timestamp.
         self.pass(STAY.0)?;
         let rules = self.calendar.rules;
         while let Some(stop_ms) = self.calendar.stops.pop_front() {
@@ -271,7 +282,8 @@ impl World {
             self.pass(STAY.1)?;
             self.await_promise(PROMISE, WORK_BOUND, poll, World::missing_run)?;
         }
-        // The first of them ends all stays in the trash, and the second the time of those volumes' backups.
+        // After the first of these skips, all volumes in the trash must be purged. After the second, their backups must
+        // expire.
         for _ in 0..2 {
             self.skip_to(rules.start_of(rules.day_of(self.calendar_ms()) + 10) + MINUTE);
             self.pass(STAY.1)?;

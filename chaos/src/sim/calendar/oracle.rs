@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 pub(super) const MINUTE: u64 = 60_000;
 pub(super) const HOUR: u64 = 60 * MINUTE;
 pub(super) const DAY: u64 = 24 * HOUR;
-/// Number of 1 January 2024, a Monday, in days since the Unix epoch.
+/// The date 1 January 2024, a Monday, in days since the Unix epoch.
 const NEW_YEAR: u64 = 19_723;
 const DAYS_OF_MONTHS: [u64; 12] = [31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
 
-/// A change of a zone's clocks in 2024.
+/// A change of a time zone to or from daylight saving time in 2024.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockChange {
     pub(super) zone: &'static str,
@@ -94,8 +94,8 @@ impl Rules {
         [day, day / 7, ends.take_while(|end| *end <= day).count() as u64]
     }
 
-    /// Returns the rule that requires `all[index]` to stay at `now_ms`, if there is one. `all` is in the order of
-    /// creation.
+    /// Returns the retention rule that forbids deleting `all[index]` at `now_ms`, if there is one. `all` is in the
+    /// order of creation.
     pub(super) fn reason_to_keep(&self, all: &[Point], index: usize, now_ms: u64) -> Option<&'static str> {
         let point = all[index];
         if all.iter().rposition(|it| it.is_good) == Some(index) {
@@ -119,12 +119,13 @@ impl Rules {
         (0..names.len()).find(is_best).map(|unit| names[unit])
     }
 
-    /// Returns a point of `all` that should have been deleted by `now_ms`.
+    /// Returns a snapshot or backup in `all` that retention should have deleted by `now_ms`, if there is one.
     pub(super) fn overdue(&self, all: &[Point], now_ms: u64) -> Option<Point> {
         let is_overdue = |index: &usize| {
             let point = all[*index];
             let newer = || all.iter().filter(|it| it.taken_ms > point.taken_ms);
-            // A point ages from the last run that it stands for, which is a day before the next point.
+            // An unchanged volume gets no new snapshot or backup, so a point also stands for the runs skipped after it.
+            // Its age counts from the last of those, which is a day before the next point.
             let next_ms = newer().map(|it| it.taken_ms).min().unwrap_or(0);
             let is_excused =
                 now_ms + DAY < next_ms + self.within_ms || (point.is_good && !newer().any(|it| it.is_good));

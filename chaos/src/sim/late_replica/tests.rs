@@ -57,8 +57,9 @@ fn corrupt(world: &mut World, node: u8, group: GroupId) {
     }
 }
 
-/// One member goes down, the replicas of all others are corrupted, and a spare replaces it. Then the cluster loses
-/// power twice. The replaced device returns `head_start` before the others, and the whole volume is read.
+/// Tests that a replaced device can still repair lost blocks. One member goes down, all other replicas are corrupted,
+/// and a spare replaces the member. Then the members lose power twice. The replaced device returns `head_start` before
+/// the others, and the whole volume is read.
 fn return_after_power_cuts(replicas: u8, head_start: Duration, planted: Planted) -> Result<(), Violation> {
     let mut world = written_cluster(replicas, planted)?;
     let group = world.group_at(0, world.options.volumes[0].regions[0].0);
@@ -116,7 +117,8 @@ fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Violation> 
     let mut world = written_cluster(2, Planted::Nothing)?;
     let group = world.group_at(0, world.options.volumes[0].regions[0].0);
     let [corrupting, replaced] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
-    // The checker expects corruption only on the victim, which it derives from the seed.
+    // The checker allows corruption only on the node that `victim` derives from the seed, so find a seed that selects
+    // this node.
     world.options.rot = true;
     while world.victim() != corrupting {
         world.options.seed += 1;
@@ -124,7 +126,7 @@ fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Violation> 
     world.kill(Process::Node(replaced), true);
     corrupt(&mut world, corrupting, group);
     world.pass(Duration::from_secs(120))?;
-    // `read_everything` would wait until all processes run.
+    // Read by hand, because `read_everything` would wait for the node that is down.
     let session = world.open(0, 0)?;
     world.collect_network();
     world.pass(Duration::from_secs(10))?;

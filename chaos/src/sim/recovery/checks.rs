@@ -24,9 +24,10 @@ type Writers = (Vec<DeviceId>, usize);
 
 /// A period in which a holder delays write acknowledgements for a snapshot of several volumes (rule V9).
 struct Hold {
-    /// Of the attempt.
+    /// The number of the snapshot attempt for which the holder delays acknowledgements.
     number: Layer,
-    /// Of each group when the hold began, by session. A held write has ended under this epoch or a later one.
+    /// The epoch of each group when the hold began, by session and group. A write whose acknowledgement was delayed has
+    /// completed under this epoch or a later one.
     epochs: BTreeMap<(usize, GroupIndex), Epoch>,
 }
 
@@ -34,22 +35,24 @@ struct Hold {
 #[derive(Default)]
 pub(in crate::sim) struct Seen {
     applied: BTreeMap<ClusterIncarnation, u64>,
-    /// The client of each grant, and the last incarnation that has called it the holder.
+    /// For each granted generation of a volume: the client that got it, and the newest metadata incarnation that has
+    /// listed that client as the holder.
     grants: BTreeMap<(VolumeId, Generation), (ClientId, ClusterIncarnation)>,
     /// The grants that servers made after a recovery had replaced them.
     late_grants: BTreeSet<(VolumeId, Generation)>,
-    /// The size and the number of groups in each descriptor.
+    /// The size in bytes and the number of groups of each volume, for each revision of its record.
     sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), (u64, u8)>,
     writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
     /// The write quorum that the metadata guarantees to readers in each configuration.
     guaranteed: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), u8>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
-    /// The first listing of each node for the current incarnation.
+    /// The volumes that each node's device had when it first listed them under the current metadata incarnation.
     pub(in crate::sim) listings: BTreeMap<u8, Vec<VolumeReport>>,
 }
 
 impl Seen {
-    /// Notes the state of a metadata server. Fails if it has granted a generation for the second time.
+    /// Records the configurations, sizes and grants in a metadata server's `state`. Fails if one generation was granted
+    /// to two clients.
     fn note(&mut self, applied: u64, state: &State) -> Result<(), String> {
         let incarnation = state.incarnation();
         if self.applied.get(&incarnation) >= Some(&applied) {
@@ -58,7 +61,8 @@ impl Seen {
         self.applied.insert(incarnation, applied);
         for (id, group) in state.groups().iter() {
             let volume = &state.volumes()[&id.volume];
-            // A holder may not know yet that the write quorum is being raised.
+            // Use the lower of the two quorums, because a holder may not know yet that the write quorum is being
+            // raised.
             let quorum = volume
                 .quorums()
                 .write(group.in_sync.len())
@@ -96,14 +100,16 @@ impl Seen {
         Ok(())
     }
 
-    /// A client has let go what it held back for this attempt.
+    /// Records that `process` no longer delays the acknowledgements of volume `id` for the snapshot attempt `number`,
+    /// or for an earlier one.
     pub(in crate::sim) fn hold_ends(&mut self, process: Process, id: VolumeId, number: Layer) {
         self.holds
             .retain(|of, hold| *of != (process, id) || hold.number > number);
     }
 
-    /// Returns the epoch before `epoch`, if they differ only in a lower write quorum (rule RC5). One response gives the
-    /// holder both, and the lower quorum may complete a write under the old epoch.
+    /// Returns the epoch before `epoch` if the only change between them lowered the write quorum (rule RC5). The holder
+    /// learns the new epoch and the lower quorum together, and may then complete a write that it sent under the old
+    /// epoch.
     fn epoch_before_lower_quorum(&self, id: GroupId, epoch: Epoch) -> Option<Epoch> {
         let mut newest_first = self.writers.iter().rev().filter(|(key, _)| key.0 == id);
         let (key, (members, _)) = newest_first.find(|((_, (_, of)), _)| *of == epoch)?;
@@ -111,7 +117,7 @@ impl Seen {
         (old_members == members && self.guaranteed[old_key] > self.guaranteed[key]).then_some(*before)
     }
 
-    /// How many configurations were committed.
+    /// Returns the number of group configurations that have been committed so far.
     pub(super) fn configurations(&self) -> usize {
         self.writers.len()
     }
@@ -141,20 +147,22 @@ impl Seen {
             .max()
     }
 
-    /// Whether an incarnation that never took this grant over has had another holder.
+    /// Whether a newer metadata incarnation, which never adopted the grant of `generation`, has granted volume `id`
+    /// under another generation.
     pub(in crate::sim) fn is_outlived(&self, id: VolumeId, generation: Option<Generation>) -> bool {
         let own = generation.and_then(|generation| self.grants.get(&(id, generation)));
         own.is_some_and(|(_, last)| self.grants.iter().any(|(grant, (_, of))| grant.0 == id && of > last))
     }
 
-    /// Whether servers that were replaced already made this grant, and their successors chose another holder. Rule 66
-    /// then fences the guest.
+    /// Whether `generation` was granted by servers that a recovery had already replaced, and the recovered servers
+    /// chose another holder. Rule 66 then fences the guest.
     pub(in crate::sim) fn is_void(&self, id: VolumeId, generation: Option<Generation>) -> bool {
         generation.is_some_and(|it| self.late_grants.contains(&(id, it))) && self.is_outlived(id, generation)
     }
 
-    /// Whether absent devices alone may have acknowledged writes, one of them after an admission that nobody who was
-    /// heard knows of. No recovery can notice that, so the operator must not give these devices up.
+    /// Whether finishing the recovery now could silently lose acknowledged writes: a group has a configuration newer
+    /// than any that was reported, in which the absent devices alone are a write quorum, and one of them is unknown to
+    /// the reported configuration. No recovery can detect that, so the operator must not declare these devices lost.
     pub(super) fn is_double_loss(&self, state: &State) -> bool {
         self.writers.iter().any(|((id, age), (in_sync, quorum))| {
             let found = state
@@ -172,7 +180,9 @@ impl Seen {
         })
     }
 
-    /// What a device has taken from an older incarnation since it was listed.
+    /// Returns the kind of item that a device has wrongly accepted from a metadata incarnation older than `current`, if
+    /// any. `listed` is the device's record of the volume when it first reported to `current`, and `now` is its present
+    /// record.
     fn outdated_news(
         &self,
         listed: Option<&VolumeReport>,
@@ -200,13 +210,13 @@ impl Seen {
     }
 }
 
-/// The size that a volume needs for an operation.
+/// Returns the offset in bytes at which `op` ends, and so the minimum size of its volume.
 fn end_bytes(op: &Op) -> u64 {
     (op.sector + op.sectors) * SECTOR_BYTES as u64
 }
 
 impl World {
-    /// A process has acted. If it is a metadata server, its state is noted.
+    /// Records the state of `process` if it is a metadata server, and checks that no generation is granted twice.
     pub(in crate::sim) fn watch_meta(&mut self, process: Process) -> Result<(), Violation> {
         let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
             return Ok(());
@@ -215,7 +225,7 @@ impl World {
         noted.map_err(|words| self.broken("no generation is granted twice", words))
     }
 
-    /// The newest volume has an id of its own.
+    /// Checks that the newest volume has not been given the id of an earlier one.
     pub(in crate::sim) fn check_new_id(&self) -> Result<(), Violation> {
         match self.volumes.split_last() {
             Some((new, older)) if older.iter().any(|old| old.created.id == new.created.id) => Err(self.broken(
@@ -226,7 +236,8 @@ impl World {
         }
     }
 
-    /// What a running node would list now, and for which incarnation.
+    /// Returns the metadata incarnation that the device of `node` follows, and the volumes that it would report to a
+    /// recovery now. `None` if the node is down or can't list them yet.
     pub(in crate::sim) fn listing(&self, node: u8) -> Option<(ClusterIncarnation, Vec<VolumeReport>)> {
         match self.slots.get(&Process::Node(node))?.actor.as_ref()? {
             Actor::Node(actor) => actor.listing(),
@@ -257,7 +268,8 @@ impl World {
         Ok(())
     }
 
-    /// A client says that it holds back. It may say so again during one hold.
+    /// Records that `process` has begun to delay the acknowledgements of volume `id` for the snapshot attempt `number`.
+    /// Repeated calls for the same attempt are ignored.
     pub(in crate::sim) fn hold_begins(&mut self, process: Process, id: VolumeId, number: Layer) {
         let known = self.recoveries.seen.holds.get(&(process, id));
         if known.is_some_and(|hold| hold.number == number) {
@@ -277,8 +289,9 @@ impl World {
             .insert((process, id), Hold { number, epochs });
     }
 
-    /// A write of one block was just acknowledged: a quorum has the configuration under which it ended, and a size that
-    /// covers it. A node that can't be asked counts as one that has them.
+    /// Checks that a metadata recovery could find the single-block write `number`, which was just acknowledged. Enough
+    /// devices must store the configuration under which it completed, and a volume size that includes its block. A node
+    /// that can't be inspected counts as storing both.
     pub(in crate::sim) fn check_findable(&self, of_session: usize, number: OpNumber) -> Result<(), Violation> {
         let session = &self.sessions[of_session];
         let op = self.history.op(number);
@@ -333,7 +346,8 @@ impl World {
                     .iter()
                     .any(|(of, config)| *of == index && config.epoch >= epoch)
         });
-        // Rule G3.
+        // If a growth has added this group, devices of an older group must know of it too, or a recovery would not look
+        // for it (rule G3).
         let older = || count(&|found| describes(found, 0) && found.groups.iter().any(|(of, _)| *of < index));
         let volume = &self.volumes[session.volume].created.volume;
         let needed = volume.quorums().in_sync_min();
@@ -347,7 +361,8 @@ impl World {
         Err(self.broken("a recovery would find what is acknowledged", words))
     }
 
-    /// Each served volume has its name and its settings, and room for all acknowledged writes.
+    /// Checks that each recovered volume has kept its name and settings, and is large enough for all acknowledged
+    /// writes.
     pub(super) fn check_records(&self) -> Result<(), Violation> {
         let lasting = |it: &Volume| {
             (

@@ -34,32 +34,36 @@ use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
 
-/// How often the operator looks at the cluster.
+/// Interval at which the operator checks the progress of a recovery.
 const LOOK: Duration = Duration::from_millis(200);
-/// Operations that guests may begin between two looks.
+/// Number of operations that the guests together may begin in each `LOOK` interval.
 const OPS_PER_LOOK: u32 = 10;
-/// When the operator has waited for so long, no further fault begins.
+/// Once the operator has waited this long for a step of the recovery, no new faults are injected until the step is
+/// done.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the operator waits at the most. A fault that has begun may last for minutes.
+/// A seed fails if the operator waits longer than this for a step of the recovery. The bound is high because a fault
+/// that has begun may last for minutes.
 const WAIT_BOUND: Duration = Duration::from_secs(300);
-/// When a new volume has found no place for so long, the operator ends all drains.
+/// If a new volume could not be placed for this long, the operator cancels all drains to make nodes available.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
-/// When the operator has waited for so long, full devices get room again.
+/// Once the operator has waited this long for a step of the recovery, all full devices get free space again.
 const FREE_AFTER: Duration = Duration::from_secs(10);
 /// Time after which the operator repeats a growth that has not taken effect.
 const GROW_AGAIN_AFTER: Duration = Duration::from_secs(15);
-/// Volumes of a seed at the most.
+/// The operator creates no further volume once a seed has this many.
 const VOLUMES_MAX: usize = 4;
 
 /// State of the metadata recoveries in one simulation.
 pub(super) struct Recoveries {
     rng: Rng,
-    /// The cards of the current metadata servers, and of those before them.
+    /// The signed announcements (cards) of the current metadata incarnation and of the previous one. The original
+    /// incarnation has no card.
     cards: [Option<Rc<IncarnationCard>>; 2],
-    /// Processes that call the old servers first.
+    /// The processes that, after each start, call the servers from before the recovery until one of those responds that
+    /// it was replaced.
     misled: BTreeSet<Process>,
     backups: Vec<State>,
-    /// Whether no fault may begin.
+    /// Whether the injection of new faults is paused, because the operator has waited for longer than `TIMEOUT`.
     pub(super) is_calm: bool,
     pub(super) seen: checks::Seen,
 }
@@ -76,7 +80,8 @@ impl Recoveries {
         }
     }
 
-    /// What a process knows when it starts.
+    /// Returns what `process` knows about metadata incarnations when it starts, and whether it calls the replaced
+    /// servers.
     pub(super) fn following(&self, process: Process) -> Following {
         let (card, is_misled) = match process {
             Process::Meta(_) => (self.cards[0].clone(), false),
@@ -96,7 +101,7 @@ impl Recoveries {
 }
 
 impl World {
-    /// The phase with load and faults of such a seed.
+    /// Runs the phase with load and faults, in which all metadata is lost and recovered `Options::recoveries` times.
     pub(super) fn load_with_recoveries(&mut self) -> Result<(), Violation> {
         let mut is_finished = true;
         for left in (0..self.options.recoveries).rev() {
@@ -129,7 +134,8 @@ impl World {
             self.work_up_to(with_users_ms)?;
         }
         self.users.is_careful = true;
-        // Devices know nothing of a volume that was never used, so its name would be lost.
+        // Wait until each volume has been used. Devices know nothing of a volume that was never attached, so a recovery
+        // could not restore it.
         self.wait_until("each volume is used", |world| {
             let is_used = |volume| {
                 world
@@ -141,18 +147,18 @@ impl World {
         })?;
         self.work_up_to(1000)?;
         self.switch_nodes_off();
-        // In the longest time holders eject these nodes, and meta replaces them.
+        // The longest of these delays lets the holders eject the nodes that are off, and the leader replace them.
         let most_ms = *self.recoveries.rng.pick(&[0, 0, 1000, 3000, 12_000]);
         self.work_up_to(most_ms)?;
         if most_ms > 0 && self.chance(400) {
-            // The nodes with the oldest configurations return, and others go.
+            // Swap the absent nodes: those with the oldest configurations return, and others are switched off.
             let back = self.losses.away.clone();
             self.switch_nodes_off();
             back.into_iter().for_each(|node| self.come_back(node));
         }
         self.stir()?;
         if self.chance(400) {
-            // The loss comes right after a configuration is committed, before the members have it.
+            // Lose the metadata right after a group's configuration is committed, before its members have received it.
             let before = self.recoveries.seen.configurations();
             self.collect_network();
             self.run_until(TIMEOUT, |world| world.recoveries.seen.configurations() > before)?;
@@ -161,7 +167,8 @@ impl World {
         self.work_up_to(20)
     }
 
-    /// Makes it likely that a grant, a size or a configuration is on its way.
+    /// Randomly starts a growth, a take-over or the crash of a client, so that the next step of the recovery is likely
+    /// to race with a change of a size, a grant or a configuration.
     fn stir(&mut self) -> Result<(), Violation> {
         for kind in [FaultKind::Grow, FaultKind::TakeOver, FaultKind::KillClient] {
             if self.chance(350) && (kind == FaultKind::Grow || self.options.has_faults()) {
@@ -179,7 +186,7 @@ impl World {
             let places = BTreeSet::from_iter(self.present_nodes().into_iter().map(|node| self.domain(node)))
                 .len()
                 .saturating_sub(if may_drain { DRAINING_MAX } else { 0 })
-                // A device that has lost writes gets no new replicas.
+                // Do not count the faulty disk, because a device that has lost writes gets no new replicas.
                 .saturating_sub(self.options.has_bad_disk().into());
             if places < self.options.copies_min().into() && self.options.copies_min() > 1 {
                 return self.inject(FaultKind::Grow);
@@ -194,7 +201,7 @@ impl World {
         self.inject(FaultKind::Grow)
     }
 
-    /// Drains that were asked for at the same time may leave too few nodes for a new volume, or for a growth.
+    /// Cancels all drains. Concurrent drains may leave too few nodes for a new volume, or for a growth.
     pub(super) fn make_room(&mut self) -> Result<(), Violation> {
         let state = self.newest_state();
         let nodes = state.into_iter().flat_map(State::nodes);
@@ -211,7 +218,8 @@ impl World {
             .collect()
     }
 
-    /// None, one, any, or all that have the newest volume. At least one node stays.
+    /// Cuts the power of some nodes, and keeps them offline: none, one, a random subset, or all members of the newest
+    /// volume's first group. At least one node stays on.
     fn switch_nodes_off(&mut self) {
         let present = self.present_nodes();
         let mut absent: Vec<u8> = match self.recoveries.rng.below(6) {
@@ -238,7 +246,8 @@ impl World {
             .for_each(|node| self.come_back(node));
     }
 
-    /// The state that a recovery begins with. The survivor is the server that has applied the least.
+    /// Chooses the state from which the metadata is recovered: that of the running server which has applied the fewest
+    /// entries, a backup, or an empty one.
     fn choose_source(&mut self) -> State {
         let survivor = self
             .meta_states()
@@ -274,7 +283,8 @@ impl World {
             .into_iter()
             .try_for_each(|index| self.start(Process::Meta(index)))?;
         self.work_up_to(2500)?;
-        // Nodes ask all addresses sooner or later. Clients may go on with the old servers.
+        // Nodes try all server addresses sooner or later, so they now find the recovered servers. Other processes may
+        // keep calling the old ones.
         self.mislead(|world, process| {
             !matches!(process, Process::Node(_)) && world.recoveries.misled.contains(&process)
         });
@@ -313,7 +323,8 @@ impl World {
         }
     }
 
-    /// The state of the metadata servers, once all nodes that have power have reported.
+    /// Returns the newest state of the metadata servers, if each node that is not lost or kept offline has reported its
+    /// replicas to the recovery.
     fn state_with_all_reports(&self) -> Option<&State> {
         let has_all = |state: &&State| {
             self.present_nodes()
@@ -323,7 +334,7 @@ impl World {
         self.newest_state().filter(has_all)
     }
 
-    /// Returns the devices that will never report.
+    /// Returns the devices that are permanently lost or were replaced, and so will never report to a recovery.
     fn destroyed_devices(&self) -> Vec<DeviceUuid> {
         let gone = self.losses.gone.iter().map(|node| self.setup.device(*node).uuid);
         gone.chain(self.setup.replaced_devices()).collect()
@@ -369,16 +380,19 @@ impl World {
         self.work_up_to(2500)
     }
 
-    /// All nodes return. The operator adopts each volume, and discards the late replicas.
+    /// Brings all nodes back. The operator then adopts each volume that is only found now, and discards the newer
+    /// replicas that have appeared for volumes which are already served.
     fn adopt_the_rest(&mut self) -> Result<(), Violation> {
         self.switch_nodes_on();
         self.wait_until("all volumes are served", |world| {
             let Some(state) = world.state_with_all_reports().cloned() else {
                 return Ok(false);
             };
-            // A volume with a descriptor of the next level waits until the leader has raised the level (rule U4).
+            // Skip a volume whose descriptor needs the next feature level. It can be adopted only after the leader has
+            // raised the level (rule U4).
             for (&volume, found) in state.discovered().iter().filter(|(_, it)| it.deferred.is_none()) {
-                // A member may never have had a copy. All devices are there, so accepting the loss must lose nothing.
+                // A volume can look incomplete because a member never got its replica. All surviving devices have
+                // reported, so accepting the loss must not lose any data.
                 let accept_loss = found.coverage(&state.recovery().reported) != Coverage::Complete;
                 world.count(if accept_loss { "adopt-short" } else { "adopt" });
                 world.command(
@@ -405,14 +419,16 @@ impl World {
 
     fn check_and_grow_again(&mut self) -> Result<(), Violation> {
         if self.check_records().is_err() {
-            // Servers that have restarted since show an old state, until one of them leads.
+            // A server that has just restarted shows an old state until there is a leader, so wait for one and check
+            // again.
             self.run_until(WAIT_BOUND, |world| world.has_leader())?;
             self.check_records()?;
         }
         self.grow_again()
     }
 
-    /// A size that no guest has used may be lost. Guests know it all the same, so the operator sets it again.
+    /// Repeats the growths that the recovery has lost. A recovery may lose a new size if no guest has written beyond
+    /// the old one, but the guests still expect the new size.
     fn grow_again(&mut self) -> Result<(), Violation> {
         self.lost_growths()
             .into_iter()
@@ -427,7 +443,8 @@ impl World {
             .collect()
     }
 
-    /// Meta refuses a growth while too many devices drain. If guests wait for it, the operator ends the drains.
+    /// Repeats the growths that a recovery has lost, because guests wait for them. Cancels all drains first, since the
+    /// metadata servers refuse a growth while too many devices drain.
     pub(super) fn make_room_for_lost_growths(&mut self) -> Result<(), Violation> {
         if self.options.recoveries == 0 || self.lost_growths().is_empty() {
             return Ok(());
@@ -447,7 +464,8 @@ impl World {
             }
         }
         self.grow_again()?;
-        // Meta also refuses while devices that have just returned still count as unresponsive, so the operator retries.
+        // The metadata servers also refuse a growth while devices that have just returned still count as unresponsive,
+        // so the operator retries.
         while !self.run_until(GROW_AGAIN_AFTER, |world| world.lost_growths().is_empty())? && self.now() < end {
             self.grow_again()?;
         }
@@ -462,7 +480,8 @@ impl World {
         Some(self.meta_states().max_by_key(|(applied, _)| *applied)?.1)
     }
 
-    /// Gives a command to all metadata servers. It passes no network, so it can't arrive in a later recovery.
+    /// Delivers an operator's `command` to all metadata servers. It bypasses the network, so that it can't be delayed
+    /// into a later recovery.
     fn command(&mut self, command: Command) -> Result<(), Violation> {
         self.note(format_args!("the operator says {command:?}"));
         let from = Process::Operator;
@@ -511,7 +530,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets guests begin a few more operations, each guest at a moment of its own.
+    /// Runs the simulation for `span`, and lets the guests begin up to `OPS_PER_LOOK` operations at random moments in
+    /// it.
     fn work(&mut self, span: Duration) -> Result<(), Violation> {
         self.options.ops_max = self.history.ops().len() as u32 + OPS_PER_LOOK;
         for index in self.open_sessions() {

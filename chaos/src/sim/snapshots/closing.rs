@@ -1,5 +1,5 @@
-//! Concentrates load and faults on the moment at which a holder receives a new view table, as when a snapshot is taken.
-//! Paced guests and random faults would rarely hit that window.
+//! Concentrates load and faults on the moment at which a holder receives a new view table (the volume's list of
+//! snapshots), as when a snapshot is taken. The usual slow workload and random faults would rarely hit that moment.
 
 use std::time::Duration;
 
@@ -15,18 +15,20 @@ use crate::sim::world::{Event, World};
 
 /// Number of operations that guests submit without a pause when a holder gets a new table.
 const HURRIED_OPS: u32 = 10;
-/// Maximum extra delay of one client. Holders initially delay acknowledgements for up to 20 ms.
+/// Maximum extra network delay that `delay_a_client` adds. It slightly exceeds the 20 ms for which holders at first
+/// delay acknowledgements during a snapshot of several volumes.
 const LAG_MAX: Duration = Duration::from_millis(25);
 
 impl Users {
-    /// Whether a guest skips its next pause.
+    /// Returns whether a guest skips its next pause because a burst of I/O is in progress, and counts that skip.
     pub(in crate::sim) fn hurries(&mut self) -> bool {
         self.hurried.checked_sub(1).map(|left| self.hurried = left).is_some()
     }
 }
 
 impl World {
-    /// Whether connections and holders may fail beside the seed's own faults.
+    /// Whether this module may inject faults of its own, such as cutting a holder's connection or power, in addition to
+    /// the seed's random faults.
     fn may_disturb(&self) -> bool {
         self.options.has_faults() && !self.options.single_fault && !self.options.loss && !self.recoveries.is_calm
     }
@@ -83,7 +85,8 @@ impl World {
         self.block(vec![(holder, node)]);
     }
 
-    /// Sometimes delays all traffic of one client for a while, so that holders close their heads at different times.
+    /// Sometimes delays all traffic of one client for a while, so that the holders in a snapshot of several volumes
+    /// take their snapshots at different times.
     pub(super) fn delay_a_client(&mut self) {
         if self.options.has_faults() && !self.options.single_fault && self.users.rng.permille(600) {
             let client = Process::Client(self.users.rng.below(self.options.clients.into()) as u8);
@@ -92,7 +95,8 @@ impl World {
         }
     }
 
-    /// Strands the next table or copy on a closed connection, so that it arrives after later ones.
+    /// Delays the next view table or block copy beyond the end of its connection, so that it arrives after newer ones.
+    /// Returns `None` if the seed allows no such fault now.
     pub(super) fn strand_one(&mut self) -> Option<Result<(), Violation>> {
         self.may_disturb().then(|| {
             let kinds = if self.users.rng.permille(500) {

@@ -19,13 +19,14 @@ use crate::sim::inspect::{Held, Inspected};
 use crate::sim::nemesis::FaultKind;
 use crate::sim::world::World;
 
-/// Virtual time in which orders and reads end once all has healed. A dead holder is waited for first.
+/// Virtual time in which the users' requests and the reads of snapshots must end once all faults have ended. It
+/// includes the time for which the leader waits for a dead holder.
 const END_BOUND: Duration = Duration::from_secs(240);
 const ALL_ENDS: &str = "work with snapshots ends once everything has healed";
 
 impl World {
-    /// Waits until all orders have ended, and reads each snapshot. Reads the volumes again if `restores` no longer
-    /// returns `restores_read`.
+    /// Waits until all requests of users have ended, and reads each snapshot. `restores_read` is the value of
+    /// `restores` when the volumes were last read. They are read again if a rollback or a clone has happened since.
     pub(in crate::sim) fn finish_orders(&mut self, restores_read: u64) -> Result<(), Violation> {
         if !self.options.snapshots {
             return Ok(());
@@ -72,7 +73,7 @@ impl World {
         Err(self.broken(ALL_ENDS, format!("orders {open:?}, readers {:?}", self.users.readers)))
     }
 
-    /// Whether the volume, or one that it descends from, has a group that is beyond help.
+    /// Whether volume `id`, or a volume from which it was cloned, has a group that has permanently lost its quorum.
     pub(in crate::sim) fn needs_operator(&self, id: VolumeId) -> bool {
         self.beyond_help()
             .keys()
@@ -147,7 +148,8 @@ impl World {
             .try_for_each(|taken| self.check_writes_ended(taken))
     }
 
-    /// Checks that each block of a node's device is intact and has one owner, unless the device corrupts data.
+    /// Checks that each block of a node's device is intact, and is neither leaked nor allocated twice. Skips the faulty
+    /// disk.
     pub(in crate::sim) fn audit_space(&self, node: u8, opened: &mut Inspected) -> Result<(), Violation> {
         if self.options.rot && node == self.victim() {
             return Ok(());
@@ -161,8 +163,8 @@ impl World {
             .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))
     }
 
-    /// Checks that a snapshot contains no unfinished single-block write of its holder (rule V9). Named guests are
-    /// exempt, because the gate may delay their responses.
+    /// Checks that a snapshot contains no single-block write that its holder had not acknowledged yet (rule V9). Seeds
+    /// with named guests are exempt, because guest fencing may delay their responses.
     fn check_writes_ended(&self, taken: &Taken) -> Result<(), Violation> {
         let own = (taken.volume, Some(taken.cut.generation()));
         let mut open = self.history.open_writes_of(taken.image).filter(|_| !self.options.names);
@@ -182,7 +184,8 @@ impl World {
             .map_or(Ok(()), |mut opened| self.read_copies(node, &mut opened))
     }
 
-    /// Shows the checker each snapshot that the device would serve, member or not: a reader's configuration may be old.
+    /// Reads each snapshot that the device of `node` would serve, and passes its content to the history checker. This
+    /// includes groups that the device has left, because a reader with an old configuration may still ask it.
     fn read_copies(&mut self, node: u8, opened: &mut Inspected) -> Result<(), Violation> {
         for snapshot in self.living() {
             let Taken {
@@ -224,8 +227,8 @@ impl World {
         Ok(())
     }
 
-    /// Describes unfinished work in the metadata: a clone that is not flattened, or an unheld volume whose devices lack
-    /// its table.
+    /// Describes unfinished snapshot work in the metadata, if there is any: a clone whose requested flattening has not
+    /// finished, or a volume without a holder whose devices may lack its current list of snapshots.
     pub(in crate::sim) fn open_chore(&self) -> Option<String> {
         let volumes = self.watched_state().filter(|_| self.options.snapshots)?.volumes();
         let (id, volume) = volumes.iter().find(|(id, volume)| {
@@ -243,14 +246,17 @@ impl World {
         without.map(|(id, _)| *id).collect()
     }
 
-    /// Whether the block counts of `node` must be exact. A removal skips a page that it can't read. The next opening
-    /// frees that page's blocks, but they stay in the counts.
+    /// Whether the store of `node` must count its blocks exactly. After read errors or corruption it need not: a
+    /// deletion skips an index page that it can't read, and the next start frees that page's blocks without correcting
+    /// the counts.
     fn counts_exactly(&self, node: u8) -> bool {
         let disk = &self.disks[usize::from(node)];
         !disk.had_read_errors && !disk.has_lied()
     }
 
-    /// Describes how an in-sync replica's table differs from that in the metadata, or its counts from its blocks.
+    /// Checks the snapshots of the in-sync replica of `group` on `node`. Describes the difference if its view table is
+    /// not the one in the metadata, if it lacks data of a snapshot, or if its usage counts do not match the blocks in
+    /// `held`.
     pub(in crate::sim) fn views_differ(
         &self,
         node: u8,

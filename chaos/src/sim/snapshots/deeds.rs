@@ -20,23 +20,25 @@ use crate::sim::world::World;
 
 /// Average number of user actions (deeds) in the phase with faults.
 const DEEDS: u32 = 48;
-/// Maximum number of orders in one seed.
+/// Users take no further action once they have made this many requests (orders) in a seed.
 const ORDERS_MAX: usize = 60;
-/// Number of open orders at which users request no further snapshot.
+/// Users request no further snapshot while this many of their requests are unanswered.
 const OPEN_MAX: usize = 3;
-/// Maximum number of draws to find a deed that is possible.
+/// Maximum number of random draws to find a user action that is possible in the current state.
 const DRAWS_MAX: usize = 4;
-/// Number of volumes at which users create no further clone.
+/// Users create no further clone once the seed has this many volumes.
 const VOLUMES_MAX: usize = 4;
-/// Clones of larger snapshots are not flattened: that would be most of the seed's time.
+/// A clone is flattened only if its origin snapshot has at most this many bytes. A larger one would take most of the
+/// seed's CPU time.
 const FLATTEN_BYTES_MAX: u64 = 5 * CHUNK_BYTES;
-/// Maximum time for which a volume is left without a guest.
+/// Maximum time for which users keep a volume without a guest, in order to take a snapshot of it or roll it back.
 const REST: Duration = Duration::from_millis(2500);
 
 /// One kind of user action on snapshots. Returns `None` if the action is not possible in the current state.
 type Deed = fn(&mut World) -> Option<Result<(), Violation>>;
 
-/// Each deed, with the share of the `Mixed` seeds that do it (per thousand), and its weight for each [`Focus`].
+/// All user actions. Each has the share of the seeds with `Focus::Mixed` that enable it (per thousand), and its weight
+/// for each [`Focus`].
 const ALL: [(Deed, u32, [u32; 5]); 11] = [
     (World::take_one, 1000, [6, 8, 0, 3, 4]),
     (World::take_several, 600, [4, 0, 10, 1, 0]),
@@ -59,7 +61,8 @@ pub(super) fn weights(focus: Focus, rng: &mut Rng) -> Vec<u32> {
 }
 
 impl World {
-    /// Does one deed, and returns the time until the next. Many follow each other closely.
+    /// Performs one random user action, and returns the time until the next. A third of the pauses are very short, so
+    /// that actions overlap.
     pub(super) fn do_deed(&mut self) -> Result<Duration, Violation> {
         if self.users.requests.len() < ORDERS_MAX && !self.recoveries.is_calm {
             (0..DRAWS_MAX)
@@ -71,7 +74,7 @@ impl World {
         } else {
             self.options.faulty * 3 / (2 * DEEDS)
         };
-        // Each recovery makes the phase longer.
+        // Each metadata recovery makes the phase with faults longer, so spread the actions further apart.
         Ok(self.users.rng.spread(mean * (1 + u32::from(self.options.recoveries))))
     }
 
@@ -216,7 +219,7 @@ impl World {
     fn clone_one(&mut self) -> Option<Result<(), Violation>> {
         let is_allowed = !self.users.is_careful && self.options.volumes.len() < VOLUMES_MAX;
         let at = self.any_snapshot(|it| !it.may_vanish).filter(|_| is_allowed)?;
-        // A much larger clone has other groups than its origin.
+        // Sometimes make the clone much larger than its origin, so that it has a different layout of groups.
         let more_bytes = *self.users.rng.pick(&[0, 0, 2 * BYTES_PER_GROUP]);
         let Taken { volume: id, layer, .. } = self.users.taken[at];
         let source = self.record_of(id).expect("it has a living snapshot");

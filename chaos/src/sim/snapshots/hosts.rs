@@ -1,7 +1,8 @@
-//! Checks the snapshots of a seed about remote hosts.
+//! Checks the snapshots of a volume that remote hosts write.
 //!
-//! The history only compares the reads of a snapshot with each other. It has no commands of hosts, because they are
-//! retried and compare data. The hosts' own timeline takes its place.
+//! The usual history checker only compares the reads of a snapshot with each other here. It does not record the
+//! commands of remote hosts, because these are retried and include compare-and-write. The snapshots are checked against
+//! the hosts' own timeline instead.
 
 use crate::checker::history::Violation;
 use crate::checker::history::images::ONE_INSTANT;

@@ -1,4 +1,5 @@
-//! Locks on snapshots: a locked snapshot outlasts each deletion, and its volume keeps its replicas (rule RC7).
+//! Tests locks on snapshots: a locked snapshot must survive every attempt to delete it, and its volume must keep its
+//! number of replicas (rule RC7).
 
 use cairn_meta::state::State;
 use cairn_meta::state::command::LockSnapshot;
@@ -8,7 +9,7 @@ use crate::sim::actors::meta::Order;
 use crate::sim::swarm::Feature;
 use crate::sim::world::World;
 
-/// The length of each lock: longer than any seed, with all jumps of its clocks.
+/// The duration of each lock in milliseconds. It is longer than any seed, even with clock jumps, so no lock expires.
 const LOCK_MS: u64 = 24 * 3600 * 1000;
 
 impl World {
@@ -26,8 +27,9 @@ impl World {
         Some(self.order(Order::Command(command.into()), Vec::new()))
     }
 
-    /// Records the new locks in `state`, the newest one, and checks the earlier ones. A recovery of the metadata may
-    /// lose a lock that had not reached the devices, so each incarnation starts afresh.
+    /// Records the new locks in `state`, the newest state of the metadata, and checks that the earlier locks still
+    /// hold. A metadata recovery may lose a lock that had not reached the devices, so the records are cleared after
+    /// each recovery.
     pub(super) fn check_locks(&mut self, state: &State) -> Result<(), Violation> {
         self.users
             .locks
@@ -38,7 +40,8 @@ impl World {
             let replicas = volume.map_or(0, |it| it.target_redundancy().replicas);
             let Some((_, least)) = self.users.locks.get(&at) else {
                 if is_locked {
-                    // A raise that has not finished may still be taken back.
+                    // An unfinished increase of the replicas may still be cancelled, so the lock guarantees only the
+                    // former number.
                     let former = volume.and_then(|it| Some(it.replica_change?.former.replicas));
                     self.users
                         .locks

@@ -38,7 +38,7 @@ use super::world::{Event, VolumeState, World};
 use crate::checker::history::images::{Asked, ImageId};
 use crate::checker::history::{Op, Violation};
 
-/// How often open orders are repeated.
+/// Interval at which users repeat the requests to which the leader has not responded.
 const REPEAT: Duration = Duration::from_millis(250);
 
 /// A scheduled event of the snapshot workload.
@@ -46,11 +46,11 @@ const REPEAT: Duration = Duration::from_millis(250);
 pub(super) enum Turn {
     Deed,
     Repeat,
-    /// One of the seed's faults strikes in the middle of an attempt.
+    /// One of the seed's random faults is injected while a snapshot is being taken.
     Fault,
-    /// A holder does not reach one node for a while.
+    /// This holder can't reach one random node for a while.
     Cut(Process),
-    /// A user locks a snapshot, just after the operator has requested other replicas.
+    /// A user locks a snapshot, just after the operator has asked to change a volume's number of replicas.
     Lock,
 }
 
@@ -76,9 +76,10 @@ struct Taken {
     span: RangeInclusive<Time>,
     /// The snapshots that this one descends from, including deleted ones.
     ancestors: Vec<usize>,
-    /// Whether a clone of it or a rollback to it was requested. The checker then needs all its content.
+    /// Whether a user has asked to clone this snapshot or to roll back to it. The checker must then read all its
+    /// content before it may be deleted.
     is_source: bool,
-    /// Whether the devices know that it is committed, so that it outlasts a loss of the metadata.
+    /// Whether the devices know that this snapshot is committed, so that it must survive a loss of the metadata.
     is_on_devices: bool,
     /// Whether the snapshot may disappear: its deletion was requested, or the metadata was lost before the devices knew
     /// it.
@@ -98,26 +99,28 @@ pub(super) struct Users {
     weights: Vec<u32>,
     requests: Vec<Request>,
     taken: Vec<Taken>,
-    /// The snapshot that each head descends from.
+    /// For each volume, the snapshot from which its current content descends, as an index of `taken`.
     parents: BTreeMap<VolumeId, usize>,
     /// For each volume that was rolled back, its last generation before the last rollback.
     rolled_back: BTreeMap<VolumeId, Generation>,
     /// The size in bytes to which each rollback has set a volume.
     restored_sizes: Vec<(VolumeId, u64)>,
     flattening: BTreeSet<VolumeId>,
-    /// The locked snapshots, as indexes of `taken`, each with the incarnation and the replicas at the time of its lock.
+    /// The locked snapshots, as indexes of `taken`. Each has the metadata incarnation and its volume's number of
+    /// replicas at the time of the lock.
     locks: BTreeMap<usize, (ClusterIncarnation, u8)>,
     /// The time until which no new guest is started on each volume.
     resting: BTreeMap<VolumeId, Time>,
     readers: BTreeMap<VolumeHandle, readers::Reader>,
     readers_made: u32,
-    /// The attempt numbers and table revisions that tasks have already brought to holders.
+    /// The versions of each volume's view table (snapshot attempt number and revision) that a holder has already been
+    /// sent. `before_message` reacts only to the first delivery of each.
     news: BTreeSet<(VolumeId, Layer, TableRevision)>,
-    /// Number of pauses that guests will still skip.
+    /// Number of pauses between operations that guests will still skip in the current burst of I/O.
     hurried: u32,
     watched: (ClusterIncarnation, u64),
-    /// Whether clones and rollbacks are suspended. They are around a loss of the metadata, because the devices may not
-    /// know them yet.
+    /// Whether users request no clones and rollbacks at the moment. This is set around a loss of the metadata, because
+    /// a recovery would lose those that the devices do not know yet.
     pub(super) is_careful: bool,
     /// Number of snapshot operations, by kind.
     pub(super) counts: BTreeMap<&'static str, u64>,
@@ -234,7 +237,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns the newest state that the checker has seen, if a running metadata server still has it.
+    /// Returns the newest metadata state that `watch_snapshots` has processed, if a running server is at exactly that
+    /// state.
     fn watched_state(&self) -> Option<&State> {
         let mut states = self.meta_states();
         states
@@ -263,7 +267,8 @@ impl World {
         self.give_order(number)
     }
 
-    /// Gives an open order to the leader. It passes no network, so it can't arrive in a later incarnation.
+    /// Delivers the user request `number` to the leader, unless it has been answered. It bypasses the network, so that
+    /// it can't be delayed until after a metadata recovery.
     fn give_order(&mut self, number: usize) -> Result<(), Violation> {
         let request = &self.users.requests[number];
         if !request.is_open {
@@ -282,7 +287,8 @@ impl World {
         Ok(())
     }
 
-    /// Handles the leader's response to an order. Only the refusals that faults and other users can cause are allowed.
+    /// Handles the leader's response to the user request `number`. A refusal fails the seed, unless faults or the
+    /// requests of other users can explain it.
     pub(super) fn order_ended(&mut self, number: usize, result: Result<(), Refusal>) -> Result<(), Violation> {
         self.note(format_args!("order {number}: {result:?}"));
         let was_open = std::mem::take(&mut self.users.requests[number].is_open);
@@ -332,8 +338,9 @@ impl World {
         }
     }
 
-    /// Records new snapshots, clones and rollbacks, if `process` is a metadata server that has applied new entries.
-    /// They count from now on, because anybody could list them even before the response.
+    /// Records new snapshots, clones and rollbacks, if `process` is a metadata server that has applied new entries. The
+    /// checker treats them as existing from the commit on, because any client could list them before the requester gets
+    /// its response.
     pub(super) fn watch_snapshots(&mut self, process: Process) -> Result<(), Violation> {
         let (Process::Meta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
             return Ok(());
@@ -433,7 +440,8 @@ impl World {
             .restored(asked, id, users.taken[source].image, last.generation);
         users.parents.insert(id, source);
         users.rolled_back.insert(id, last.generation);
-        // A recovery may lose a growth that no guest has used, also for the snapshots that were taken after it.
+        // A metadata recovery may lose a growth that no guest has used, and then also shrinks the snapshots taken after
+        // it. So use the volume's actual size if that is smaller.
         let recovered = (self.options.recoveries > 0).then_some(volume.size_bytes);
         let size_bytes = users.taken[source].size_bytes;
         users
@@ -487,7 +495,7 @@ impl World {
             .expect("users work with known volumes")
     }
 
-    /// Finds the snapshots that all in-sync members of a group keep as committed.
+    /// Sets `is_on_devices` for each snapshot that all in-sync members of its volume's first group store as committed.
     fn look_for_tables(&mut self) {
         for at in 0..self.users.taken.len() {
             let taken = &self.users.taken[at];

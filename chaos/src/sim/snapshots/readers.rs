@@ -28,7 +28,8 @@ const BYTES: u64 = BLOCK_BYTES as u64;
 pub(super) struct Reader {
     client: u8,
     pub(super) snapshot: usize,
-    /// The blocks of each open operation. A list also names the older snapshot.
+    /// The blocks of each operation in flight. A request for the list of changed blocks also has the older snapshot to
+    /// compare with.
     open: BTreeMap<OpId, (Range<u64>, Option<usize>)>,
     last_op: u64,
 }
@@ -48,8 +49,8 @@ impl Users {
 }
 
 impl World {
-    /// Returns runs of blocks that cover all that was ever written within a snapshot's size. None crosses a chunk's
-    /// end.
+    /// Returns ranges of blocks that cover every block ever written to the snapshot's volume, up to the snapshot's
+    /// size. No range crosses a chunk boundary.
     pub(super) fn runs_of(&self, snapshot: usize) -> Vec<Range<u64>> {
         let taken = &self.users.taken[snapshot];
         let written = match self.options.initiators {
@@ -84,7 +85,8 @@ impl World {
         else {
             return Ok(());
         };
-        // After a recovery, a snapshot has the size of its volume.
+        // A metadata recovery gives a snapshot the recovered size of its volume, which may be smaller than its original
+        // size.
         let end = taken.size_bytes.min(volume.history.snapshots[&taken.layer].size_bytes) / BYTES;
         let description = VolumeDescription {
             size: ByteSize(end * BYTES),
@@ -178,7 +180,8 @@ impl World {
             (Ok(VolumeReply::BlockStatus(extents)), Some(from)) if !extents.is_empty() => {
                 for extent in extents {
                     let end = blocks.start + extent.length / BYTES;
-                    // Blocks that no replica can list are reported as changed.
+                    // A block that may be lost may be listed as changed even if nobody wrote it, so do not check such
+                    // extents.
                     let may_be_lost = self.may_inherit_damage(taken.volume, &(blocks.start..end))
                         || self.snapshot_awaits_late_replica(taken.volume, &(blocks.start..end));
                     if !(extent.data && may_be_lost) {

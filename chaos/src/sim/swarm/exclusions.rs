@@ -1,20 +1,22 @@
-//! The table of everything that never meets in one seed, and why.
+//! The table of the scenarios, features and faults that are never combined in one seed, with the reason for each
+//! exclusion.
 
 use std::fmt;
 
 use super::{Feature as F, Scenario as S};
 use crate::sim::nemesis::FaultKind as K;
 
-/// One side of an exclusion.
+/// A scenario, feature, fault or situation that an [`Exclusion`] can name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
     /// A scenario.
     Scenario(S),
     /// A feature.
     Feature(F),
-    /// A kind of fault. It gets the weight zero.
+    /// A kind of fault. If it is excluded, its weight is set to zero.
     Fault(K),
-    /// A situation that no draw decides. The text names the function that avoids it.
+    /// A situation that can arise during a run, and so can't be excluded when the seed is drawn. The text describes it,
+    /// and names the function that avoids it.
     Case(&'static str),
 }
 
@@ -32,16 +34,16 @@ impl fmt::Display for Part {
 /// The justification of an exclusion or of an excuse.
 #[derive(Clone, Copy, Debug)]
 pub enum Reason {
-    /// The guide promises nothing there.
+    /// The user guide makes no promise for this case, as the quote shows.
     Guide {
         /// The page, relative to `client/guide/`.
         page: &'static str,
         /// The text on that page.
         quote: &'static str,
     },
-    /// The two contradict each other, so there is nothing to test.
+    /// The combination or the expectation is self-contradictory, so there is nothing to test. The text says why.
     Contradiction(&'static str),
-    /// Cairn makes its promises there too, and the simulator does not test them.
+    /// Cairn's guarantees cover this case, but the simulator can't test it yet. The text says why.
     Gap(&'static str),
 }
 
@@ -67,7 +69,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// No part of `one` meets a part of `other` in a seed.
+/// A rule that no seed combines a scenario, feature or fault of `one` with any of `other`.
 #[derive(Clone, Copy, Debug)]
 pub struct Exclusion {
     /// The parts that are never drawn together with a part of `other`.
@@ -107,7 +109,8 @@ macro_rules! parts {
 }
 
 const BAD_DISK: &[Part] = parts![F::CorruptData, F::CorruptStore, F::RevertedDisk];
-/// A write may be on only two devices, so a second faulty one may have its last copy.
+/// The reason why a seed has at most one faulty disk: a write may be on only two devices, so two faulty disks could
+/// destroy both copies.
 const TWO_FAULTY_DISKS: Reason = Reason::Guide {
     page: "concepts/guarantees.md",
     quote: "writes that were stored only on these two are lost",

@@ -32,7 +32,7 @@ macro_rules! table {
                 }
             }
 
-            /// Returns how many of a thousand seeds draw it, before exclusions.
+            /// Returns how many of a thousand seeds draw this value, before exclusions are applied.
             fn permille(self) -> u32 {
                 match self {
                     $($type::$variant => $permille,)*
@@ -73,40 +73,46 @@ table! {
         DeviceLoss = ("device-loss", 50),
         /// Devices are lost permanently at any moment, above all while another member is being ejected.
         RacingLoss = ("racing-loss", 50),
-        /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
+        /// A holder is killed around the time when it has a member ejected, and the next holder reaches a member that
+        /// had missed writes.
         MissedRepair = ("missed-repair", 5),
-        /// A write of the older holder waits in one device during the take-over.
+        /// A write of the old holder is still in flight on one disk while a new holder takes over.
         HeldWrite = ("held-write", 3),
-        /// An early read asks several members, and only a lagging member responds in time.
+        /// A read that is served before the replicas are compared asks several members, and only one that has missed
+        /// writes responds in time.
         LateWitness = ("late-witness", 7),
-        /// A device that stands in for a missing member is lost, and that member returns.
+        /// A device that substitutes for a missing member is lost too, and the missing member returns.
         LostStandIn = ("lost-stand-in", 5),
-        /// One node fails while the dirty maps of the other two members have overflowed.
+        /// One node fails while the holder's lists of the blocks that the other two members lack (dirty maps) have
+        /// overflowed.
         Overflows = ("overflows", 5),
-        /// The volume is far larger than the devices' memory, and the cost of each fault is counted.
+        /// The volume's index is far larger than the devices' memory, and the frames and disk reads that each fault
+        /// causes are counted.
         Size = ("size", 15),
         /// Guests saturate one device, and one of them ignores its limit.
         Saturated = ("saturated", 8),
-        /// Schedules, the trash and expiry, with wrong clocks.
+        /// Tests snapshot and backup schedules, the trash and the expiry of snapshots, while some wall clocks are
+        /// wrong.
         Schedules = ("schedules", 12),
-        /// Start times and retention by the calendar.
+        /// Tests the start times of schedules and calendar-based retention, across a change of daylight saving time.
         Calendar = ("calendar", 15),
         /// Backups of several volumes as one set.
         Sets = ("sets", 7),
-        /// Remote hosts use a volume over several paths, and are allowed and denied.
+        /// Remote hosts use a volume over several connections, while the operator grants and revokes their access.
         Initiators = ("initiators", 18),
     }
 }
 
 table! {
-    /// Something that a seed can do beside its scenario. If two drawn features exclude each other, the earlier one
-    /// stays.
+    /// An optional behaviour that a seed can have in addition to its scenario. If two drawn features exclude each
+    /// other, the one that is listed first is kept.
     Feature {
         /// All metadata is lost and recovered, up to three times.
         Recovery = ("recovery", 150),
-        /// Nodes compress data of mixed kinds.
+        /// Nodes compress data, and guests write data of varying compressibility.
         Compression = ("compression", 333),
-        /// Nodes run the model of a store. A failure that also shows with it is a bug of the protocol.
+        /// Nodes use a simple reference store in place of the production store. A failure that also occurs with it is a
+        /// bug of the protocol, not of the store.
         ModelStore = ("model-store", 200),
         /// One disk corrupts the blocks of guests, beside all other faults.
         CorruptData = ("corrupt-data", 250),
@@ -140,9 +146,9 @@ table! {
         Space = ("space", 200),
         /// Guests also read sequentially, and clients read ahead of them.
         Scans = ("scans", 200),
-        /// Volumes have limits, floors and weights.
+        /// Volumes have rate limits, guaranteed rates and weights.
         Limits = ("limits", 50),
-        /// A host is cloned, so that a twin claims a device.
+        /// A node's host is cloned, so that a second process (the twin) tries to register the same device.
         Twins = ("twins", 300),
         /// Disks grow, often just before a power cut.
         DiskGrowth = ("disk-growth", 300),
@@ -175,14 +181,16 @@ impl Feature {
         std::iter::once(self).chain(required)
     }
 
-    /// Returns the exclusion, if any, that keeps this feature or its requirement from meeting `other`.
+    /// Returns the exclusion, if any, that forbids combining `other` with this feature or with the feature that it
+    /// requires.
     fn exclusion(self, other: Part) -> Option<&'static Exclusion> {
         self.with_required()
             .find_map(|feature| Exclusion::between(Part::Feature(feature), other))
     }
 }
 
-/// Forces some draws of a seed. The other draws stay as they are, unless an exclusion forbids their result.
+/// Forces or forbids scenarios and features. A seed's other random choices stay the same, unless an exclusion forbids
+/// them.
 #[derive(Clone, PartialEq, Eq, Default, Debug, clap::Args)]
 pub struct Overrides {
     /// Each seed runs one of these scenarios
@@ -288,7 +296,7 @@ impl Overrides {
         Scenario::ALL.iter().copied().filter(is_possible).collect()
     }
 
-    /// Returns all pairs that can meet in a seed with these overrides.
+    /// Returns all pairs of a scenario and a feature, or of two features, that a seed with these overrides can combine.
     fn permitted_pairs(&self) -> BTreeSet<(Part, Part)> {
         let mut pairs = BTreeSet::new();
         for scenario in self.possible_scenarios() {
@@ -362,7 +370,8 @@ impl fmt::Display for Draw {
     }
 }
 
-/// Counts which scenarios and features a batch of seeds has run, and which of them have met.
+/// Counts the scenarios and features that a batch of seeds has run, and records which pairs of them have occurred in
+/// the same seed.
 #[derive(Clone, Debug, Default)]
 pub struct Census {
     /// Seeds by scenario.
@@ -382,7 +391,8 @@ impl Census {
         self.met.extend(draw.pairs());
     }
 
-    /// Returns ordinary seeds that together have all permitted pairs which no seed has had so far.
+    /// Returns seeds that, without overrides, together cover all permitted pairs of scenarios and features that no
+    /// counted seed has combined.
     pub fn seeds_for_unmet_pairs(&self) -> Vec<u64> {
         let ordinary = Overrides::default();
         let mut unmet = &ordinary.permitted_pairs() - &self.met;

@@ -1,4 +1,5 @@
-//! The guests of a simulated client. In seeds where guests have no names, their operations bypass the fencing gate.
+//! The guests of a simulated client. Operations of named guests pass the fencing gate, the part of the client that
+//! decides which guest is served. In seeds where guests have no names, operations bypass the gate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,11 +23,13 @@ use crate::sim::names::Named;
 #[derive(Default)]
 pub(super) struct Guests {
     pub(super) named: BTreeMap<VolumeHandle, Named>,
-    /// The settings of the block devices that have not yet arrived at the gate, by handle.
+    /// The plug policy and VM family of each block device that has not been announced to the fencing gate yet, by
+    /// handle.
     pub(super) devices: BTreeMap<VolumeHandle, (PlugPolicy, Option<Family>)>,
-    /// The handles of the guests that migrate. When they are closed, their rings stop with the dirty log on.
+    /// The handles of the guests that are the source of a migration. Closing such a handle hands the disk over to the
+    /// target (rule D6).
     pub(super) migrating: BTreeSet<VolumeHandle>,
-    /// Claims in flight, by call.
+    /// The volume of each claim in flight, by call. A claim asks the metadata servers to grant a disk to a guest.
     pub(super) claims: BTreeMap<u64, VolumeId>,
     /// Calls in flight that report blocked or failed I/O.
     pub(super) reports: BTreeSet<u64>,
@@ -35,7 +38,7 @@ pub(super) struct Guests {
 }
 
 impl Guests {
-    /// Tracks which disks have a guest, as the driver does with its frontends.
+    /// Records which handles have a guest, as the production driver does for its frontends.
     pub(super) fn follow(&mut self, command: &ClientRequest) {
         match command {
             ClientRequest::Open(handle, id) => self.disks.insert(*handle, (*id, false)),
@@ -55,7 +58,8 @@ fn guest_named(named: &Named) -> Guest {
     }
 }
 
-/// Returns the position of the rings of `session` at its end. It is different for each session.
+/// Returns the position at which the vhost-user request rings of `session` stop. It is unique to the session, so a
+/// migration target matches only its own source.
 fn end_of_rings(session: u32) -> RingPosition {
     RingPosition((u128::from(session) + 1).to_le_bytes())
 }
@@ -88,7 +92,8 @@ impl ClientActor {
             named.volume,
             GuestEvent::Arrived(SessionId(volume.0.into()), arrival),
         );
-        // Two guests in three use vhost-user, and the third uses NBD.
+        // Two guests in three act like vhost-user guests, which can't be told `ENOSPC`. The third acts like an NBD
+        // guest, which can.
         if named.first_session % 3 != 2 {
             self.space.hiding.insert(volume);
             self.core
@@ -174,7 +179,8 @@ impl ClientActor {
         }
     }
 
-    /// Returns the data for a read beside the holder (a probe), if another client holds the volume.
+    /// Returns what this client needs to read the volume without attaching it (a probe). Returns `None` unless another
+    /// client holds the volume for a guest.
     pub(super) fn held(&self, ctx: &Ctx<'_>, id: VolumeId, placed: &Placed) -> Option<HeldVolume> {
         let volume = &placed.volume;
         guest_of(volume).filter(|holder| *holder != self.client)?;

@@ -21,11 +21,14 @@ pub(super) struct Frontend {
     handle: VolumeHandle,
     is_closing: bool,
     is_registered: bool,
-    /// The path and the host of each admission in flight, by call.
+    /// The requests in flight that ask the leader whether a remote host may connect, by call. Each has the connection
+    /// (path) and the index of the host.
     admissions: BTreeMap<u64, (SessionId, usize)>,
-    /// The admitted paths that wait until the volume can be reopened.
+    /// The connections (paths) that the leader has admitted, and that wait until the volume has closed and can be
+    /// reopened.
     admitted: BTreeMap<SessionId, (Option<InitiatorGrant>, Box<VolumeDescription>)>,
-    /// The registration or report in flight: its call, its start in world time, and its hosts.
+    /// The call in flight that registers this export or reports its connected hosts: the call's number, its start in
+    /// the simulator's time, and the names of those hosts.
     report: Option<(u64, Time, Vec<GuestName>)>,
     report_at: Time,
 }
@@ -198,7 +201,8 @@ impl ClientActor {
         }
     }
 
-    /// Performs the frontend's part of an action of the core. Returns the action if the driver has a part in it.
+    /// Handles the part of a client core's `action` that concerns remote hosts. Returns the action if `act` must handle
+    /// it too.
     pub(super) fn act_as_frontend(&mut self, ctx: &mut Ctx<'_>, action: Action) -> Option<Action> {
         let Some(frontend) = &mut self.frontend else {
             return Some(action);

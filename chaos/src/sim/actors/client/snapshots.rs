@@ -14,7 +14,8 @@ use crate::sim::msg::{Msg, Placed};
 use crate::sim::process::Process;
 
 impl ClientActor {
-    /// Passes a task to the core, if it is for this run of the process and from the servers that the process follows.
+    /// Passes a snapshot task of the leader to the client core. Ignores a task for an earlier run of this process, or
+    /// from servers that the process knows a metadata recovery to have replaced.
     pub(super) fn take_task(&mut self, ctx: &mut Ctx<'_>, from: Process, client: ClientId, task: Task) {
         if client != self.client || ctx.following.sender != ctx.following.incarnation() {
             return;

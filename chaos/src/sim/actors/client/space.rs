@@ -14,7 +14,8 @@ pub(super) struct SpaceChecker {
     /// The sessions whose guests would see a lack of space as a generic I/O error.
     pub(super) hiding: BTreeSet<VolumeHandle>,
     submitted_at: BTreeMap<(VolumeHandle, u64), Time>,
-    /// Time of the last forecast that ruled out room for some group.
+    /// For each handle, the last time at which the leader reported that it can't free space for one of the volume's
+    /// groups.
     exhausted_at: BTreeMap<VolumeHandle, Time>,
 }
 
@@ -30,7 +31,7 @@ impl SpaceChecker {
         groups
     }
 
-    /// Returns a description of the fault, if the operation must not end with `result`.
+    /// Returns a description of the violation if the operation has failed for lack of space when it should have waited.
     pub(super) fn check_reply(
         &mut self,
         now: Time,

@@ -186,7 +186,8 @@ impl MetaActor {
         self.prepare(ctx, Some(caller), &access, command).map(Step::Propose)
     }
 
-    /// Has the leader complete a caller's `command`, and stamps it with the cluster's time.
+    /// Lets the leader validate a caller's `command` and fill in its own fields. Returns the log entry to propose,
+    /// stamped with the cluster's time.
     fn prepare(
         &mut self,
         ctx: &Ctx<'_>,
@@ -293,9 +294,10 @@ impl MetaActor {
     fn rejection(&self, refusal: Refusal) -> Answer {
         match refusal.code {
             Code::NotLeader => Answer::NotLeader(self.node.status().leader.checked_sub(1).map(|index| index as u8)),
-            // After `FeatureLevel` the level has just risen, so the caller counts as upgraded when it retries.
+            // These errors are temporary. `FeatureLevel` means that the cluster's level has just risen, and the
+            // simulator treats the caller as upgraded when it retries.
             Code::NotReady | Code::Busy | Code::FeatureLevel => Answer::Unknown,
-            // The operator is about to create the principal.
+            // The caller's principal does not exist yet in a new or recovered cluster. `set_up` is about to create it.
             Code::Unauthenticated => Answer::Unknown,
             _ => Answer::Refused(refusal),
         }
@@ -312,7 +314,8 @@ fn set_caller_level(command: &mut Command, level: Level) {
     }
 }
 
-/// Returns where to read from: the `snapshot` of volume `id`, if one is named, and then the origins of that volume.
+/// Returns the chain of snapshots from which a client reads: the `snapshot` of volume `id`, if one is named, and then
+/// the snapshots from which that volume was cloned, the nearest first.
 fn sources(state: &State, id: VolumeId, snapshot: Option<Layer>) -> Result<Answer, Refusal> {
     let (_, volume) = state.find(&VolumeRef::Id(id))?;
     snapshot.map(|layer| volume.snapshot(layer)).transpose()?;

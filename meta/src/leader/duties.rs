@@ -306,6 +306,7 @@ impl Leader {
             .or_else(|| self.view(cx).due_upgrade())
             .or(version)
             .or_else(|| self.due_member_update(cx))
+            .or_else(|| super::members::due_member_loss(cx))
             .or_else(|| self.term.twins.due(state).map(Command::from))
             .or_else(|| state.due_expiry(clocks.agreed_ms()?).map(Command::from))
             .or_else(|| self.term.problems.due().map(Command::from))

@@ -14,7 +14,7 @@ use crate::leader::{ClusterView, Context, Leader};
 use crate::limits::{MEMBER_SILENCE_MS, READY_ENTRIES};
 use crate::state::Refusal;
 use crate::state::cluster::upgrade::Program;
-use crate::state::command::Command;
+use crate::state::command::{Command, NoteMemberLoss};
 use crate::state::model::State;
 use crate::state::nodes::devices::is_address;
 
@@ -151,6 +151,14 @@ impl Leader {
     }
 }
 
+/// Returns a command that logs a server's loss of log entries or of its vote, if no leader has done so yet.
+pub(super) fn due_member_loss(cx: &Context<'_>) -> Option<Command> {
+    let mut losses = cx.status.losses_seen.iter();
+    let &(id, seen_at) = losses.find(|(id, seen_at)| cx.state.is_member_loss_new(*id, *seen_at))?;
+    let index = cx.status.applied.max(seen_at);
+    Some(NoteMemberLoss { id, index }.into())
+}
+
 /// Rejects the removal of Raft member `id` if the remaining members could not commit without it. A majority of them
 /// must be responsive and have nearly all of the log. Dead members therefore have to be removed first.
 pub fn check_remaining_quorum(cluster: &ClusterView<'_>, id: u64) -> Result<(), Refusal> {
@@ -210,7 +218,21 @@ mod tests {
     use crate::leader::LeaderConfig;
     use crate::limits::MEMBER_SILENCE_MS;
     use crate::raft::{MetaStatus, PeerProgress};
+    use crate::state::events::EventDetails;
     use crate::state::model::{Member, State};
+
+    #[test]
+    fn each_loss_of_a_member_is_logged_once_even_if_it_heals_at_once() {
+        let mut rig = crate::leader::testing::Rig::new(1);
+        for count in 1..=2 {
+            rig.set_lost_members(&[3]);
+            rig.set_lost_members(&[]);
+            rig.pass(3);
+            let events = rig.state().events().map(|(_, event)| &event.details);
+            let losses = events.filter(|it| matches!(it, EventDetails::MemberLostWrites { id: 3, .. }));
+            assert_eq!(losses.count(), count);
+        }
+    }
 
     #[test]
     fn announced_member_addresses_override_those_in_the_replicated_state() {
@@ -272,7 +294,7 @@ mod tests {
                     applied: 5000,
                     log: (0, 0),
                     peers: vec![peer(1, 5000), peer(2, 5000), peer(3, matched)],
-                    lost: Vec::new(),
+                    ..MetaStatus::default()
                 },
                 is_leader: true,
                 now: begun + Duration::from_millis(after_ms),

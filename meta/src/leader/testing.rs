@@ -122,6 +122,7 @@ impl Rig {
                 log: (0, 0),
                 peers: Vec::new(),
                 lost: Vec::new(),
+                losses_seen: Vec::new(),
             },
         };
         rig.start_server();
@@ -267,6 +268,10 @@ impl Rig {
     /// Makes Raft report that exactly the metadata servers `ids` have lost state.
     pub(crate) fn set_lost_members(&mut self, ids: &[u64]) {
         self.status.lost = ids.to_vec();
+        if !ids.is_empty() {
+            self.status.applied += 1;
+            self.status.losses_seen = Vec::from_iter(ids.iter().map(|id| (*id, self.status.applied)));
+        }
     }
 
     /// Makes Raft report that metadata server `id` has the complete log.

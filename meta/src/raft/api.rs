@@ -222,6 +222,9 @@ pub struct MetaStatus {
     pub peers: Vec<PeerProgress>,
     /// The running members that have lost part of their log or their vote and have not caught up yet, sorted by id.
     pub lost: Vec<u64>,
+    /// The members that have been `lost` since this server started, each with the value of `applied` when this server
+    /// noticed that.
+    pub losses_seen: Vec<(u64, u64)>,
 }
 
 /// The leader's view of one member's replication progress.

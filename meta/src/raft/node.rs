@@ -509,6 +509,7 @@ impl<L: LogStore> MetaNode<L> {
             log: (mirror.stored.entries.len() as u64, mirror.bytes()),
             peers,
             lost: self.lost_members(),
+            losses_seen: Vec::from_iter(self.loss.seen.clone()),
         }
     }
 

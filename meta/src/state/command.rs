@@ -370,6 +370,16 @@ record! {
 }
 
 record! {
+    /// Command that logs that a metadata server has lost part of its Raft log or its vote.
+    pub struct NoteMemberLoss {
+        /// Raft member id of the server.
+        pub id: u64,
+        /// The last log index that the leader had applied. Losses that were seen up to then count as logged.
+        pub index: u64,
+    }
+}
+
+record! {
     /// Command that removes a lost member from a group and assigns a spare device to be filled in its place.
     pub struct ReplaceMember {
         /// The volume that the group belongs to.
@@ -552,6 +562,8 @@ commands! {
         RemoveMember = 12,
         /// Records the address and directory id of a metadata server.
         UpdateMember = 13,
+        /// Logs that a metadata server has lost part of its Raft log or its vote.
+        NoteMemberLoss = 1203,
         /// Changes settings of the cluster.
         ChangeSettings = 106,
         /// Ends time-limited records, such as maintenance windows, whose deadline has passed.

@@ -39,6 +39,7 @@ impl State {
             ClusterCommand::AddMember(command) => self.add_member(time_ms, command),
             ClusterCommand::RemoveMember(command) => self.remove_member(time_ms, command),
             ClusterCommand::UpdateMember(command) => self.update_member(command),
+            ClusterCommand::NoteMemberLoss(command) => self.note_member_loss(time_ms, command),
             ClusterCommand::ChangeSettings(command) => self.change_settings(time_ms, command),
             ClusterCommand::Expire(command) => self.expire(time_ms, command),
             ClusterCommand::RegisterExport(command) => self.register_export(time_ms, command),

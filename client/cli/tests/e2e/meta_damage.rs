@@ -102,6 +102,8 @@ fn survives(damage: impl FnOnce(&Path, &Path)) {
     cluster.kill(&[Part::Meta(1)]);
     create_tenant(&cluster, "later");
     assert!(has_tenant(&cluster, "precious"));
+    let is_logged = || cluster.ask(&["events"]).json.to_string().contains("member-lost-writes");
+    assert!(wait_until(BOUND, is_logged));
     assert_eq!(cluster.ended(), []);
 }
 

@@ -32,6 +32,8 @@ pub(super) struct LossTracker {
     reports: BTreeMap<u64, Report>,
     /// The other members whose latest message said that they have lost state, with the tick of that message.
     lost_peers: BTreeMap<u64, u64>,
+    /// See [`MetaStatus::losses_seen`](crate::raft::MetaStatus::losses_seen).
+    pub(super) seen: BTreeMap<u64, u64>,
 }
 
 impl<L: LogStore> MetaNode<L> {
@@ -198,10 +200,15 @@ impl<L: LogStore> MetaNode<L> {
                 self.loss.mark.progress.raise(*id, *reached);
             }
         }
-        match envelope.is_lost && voters.contains(&envelope.from) {
-            true => self.loss.lost_peers.insert(envelope.from, self.ticks),
-            false => self.loss.lost_peers.remove(&envelope.from),
-        };
+        if !envelope.is_lost || !voters.contains(&envelope.from) {
+            self.loss.lost_peers.remove(&envelope.from);
+        } else if self.loss.lost_peers.insert(envelope.from, self.ticks).is_none() {
+            self.loss.seen.insert(envelope.from, self.applied);
+        }
+        // The lost member may be the next leader itself.
+        if self.is_lost() {
+            self.loss.seen.entry(self.config.id).or_insert(self.applied);
+        }
     }
 
     /// Describes how `envelope` proves a loss that this member does not know of yet (rule RL3).

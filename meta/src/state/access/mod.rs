@@ -751,6 +751,7 @@ impl State {
             | Command::Backup(BackupCommand::NoteDomain(_))
             | Command::Node(NodeCommand::ReportDevices(_))
             | Command::Cluster(ClusterCommand::UpdateMember(_))
+            | Command::Cluster(ClusterCommand::NoteMemberLoss(_))
             | Command::Monitoring(MonitoringCommand::NoteProblems(_))
             | Command::Monitoring(MonitoringCommand::NoteDelivery(_))
             | Command::Replica(ReplicaCommand::ReplaceMember(_))

@@ -7,7 +7,7 @@ use cairn_api::Code;
 use crate::limits::META_MEMBERS_MAX;
 use crate::state::cluster::restarts::Server;
 use crate::state::codec::parts::tables;
-use crate::state::command::{AddMember, RemoveMember, UpdateMember};
+use crate::state::command::{AddMember, NoteMemberLoss, RemoveMember, UpdateMember};
 use crate::state::events::{Event, EventDetails};
 use crate::state::model::{Member, State};
 use crate::state::nodes::devices::is_address;
@@ -20,6 +20,8 @@ tables! {
         current: BTreeMap<u64, Member>,
         /// Ids of the metadata servers that were removed.
         former: Vec<u64>,
+        /// For each server that has lost part of its log or its vote: the log index up to which that has been logged.
+        losses: BTreeMap<u64, u64>,
     }
 }
 
@@ -29,6 +31,7 @@ impl Members {
         Members {
             current,
             former: Vec::new(),
+            losses: BTreeMap::new(),
         }
     }
 }
@@ -133,6 +136,7 @@ impl State {
         self.check_remove_member(command)?;
         if let Some(member) = self.members.current.remove(&command.id) {
             self.members.former.push(command.id);
+            self.members.losses.remove(&command.id);
             self.upgrade.members.remove(&command.id);
             self.hosts.forget_member(command.id);
             self.upgrade.reserved.remove(&Server::Meta(command.id));
@@ -158,6 +162,27 @@ impl State {
             address: address.to_string(),
             directory,
         })
+    }
+
+    /// Whether no event reports the loss on server `id` that another server has seen when it had applied the log up to
+    /// `seen_at`. Each server sees a loss, and may become the leader later.
+    pub(crate) fn is_member_loss_new(&self, id: u64, seen_at: u64) -> bool {
+        let is_member = self.cluster.is_some() && self.members.current.contains_key(&id);
+        is_member && self.members.losses.get(&id).is_none_or(|logged| *logged < seen_at)
+    }
+
+    pub(in crate::state) fn note_member_loss(
+        &mut self,
+        time_ms: u64,
+        command: &NoteMemberLoss,
+    ) -> Result<Outcome, Refusal> {
+        let &NoteMemberLoss { id, index } = command;
+        if self.is_member_loss_new(id, index) {
+            self.members.losses.insert(id, index);
+            let address = self.members.current[&id].address.clone();
+            self.log_event(Event::new(time_ms, EventDetails::MemberLostWrites { id, address }));
+        }
+        Ok(Outcome::Done)
     }
 
     pub(in crate::state) fn update_member(&mut self, command: &UpdateMember) -> Result<Outcome, Refusal> {

@@ -235,6 +235,10 @@ events! {
     MemberRemoved: "member-removed", Notice, Credentials {
         MemberRemoved { id: u64, address: String } = 51,
     }
+    /// A metadata server lost part of its Raft log or its vote. It catches up by itself, but its disk may be faulty.
+    MemberLostWrites: "member-lost-writes", Warning, Other {
+        MemberLostWrites { id: u64, address: String } = 184,
+    }
     /// A replica is being moved to another device.
     Moving: "moving", Notice, Other {
         Moving { group: GroupIndex, from: DeviceName, to: DeviceName } = 52,

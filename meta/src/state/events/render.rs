@@ -326,6 +326,10 @@ impl fmt::Display for Message<'_> {
             MaintenanceEnded { node } => write!(f, "storage node `{node}` left maintenance"),
             MemberAdded { id, address } => write!(f, "metadata server {id} at {address} added"),
             MemberRemoved { id, address } => write!(f, "metadata server {id} at {address} removed"),
+            MemberLostWrites { id, address } => write!(
+                f,
+                "metadata server {id} at {address} lost part of its Raft log or its vote: check its disk"
+            ),
             ExportRegistered { export, version } => write!(f, "export `{export}` registered with version {version}"),
             ExportRemoved { export } => write!(f, "export `{export}` removed"),
             VersionChanged { process, old, new } => write!(f, "{process} changed from version {old} to {new}"),

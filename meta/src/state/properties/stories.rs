@@ -47,7 +47,7 @@ const SESSION: Fingerprint = Fingerprint([7; 32]);
 pub(super) const STORIES: &[&[Step]] = stories! { |source|
     // The cluster and its hosts.
     [NoteProgram, NoteReady { is_ready: true }, RaiseFeatureLevel, NoteTestLevel, NoteVersion, ChangeSettings]
-    [ReserveRestart, CancelRestart, AddMember, UpdateMember, RemoveMember, SetMaintenance, Expire]
+    [ReserveRestart, CancelRestart, AddMember, UpdateMember, NoteMemberLoss, RemoveMember, SetMaintenance, Expire]
     [CreatePrincipal, RegisterHost, NoteMemberCredential, StartHostMaintenance, EndHostMaintenance, RemoveHost]
     [
         DeleteVolume, DrainHost { drain: true, parts.members: [].into() },

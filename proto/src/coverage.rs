@@ -283,6 +283,7 @@ mod tests {
         (&["V6"], "no tombstone is ever dropped (rule 24)"),
         (&["FD12", "FD13"], "the faulty disk spares the last copy of a block"),
         (&["FD14"], "a disk is reverted only to before a commit that meta knows"),
+        (&["FD15"], "no process returns to an earlier state of its memory"),
         (&["M1", "U3"], "the simulated transport rejects such peers first"),
         (&["Q4"], "the floors always fit their devices"),
         (&["M12"], "nothing is imported"),

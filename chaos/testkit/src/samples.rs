@@ -163,6 +163,7 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
             group,
             created: true,
             stable: version,
+            newest: version,
             doubts: Default::default(),
         }),
         Message::Confirm(Confirm { holder }),

@@ -140,6 +140,7 @@ mod tests {
             group: GroupIndex(0),
             created,
             stable: Version::ZERO,
+            newest: Version::ZERO,
             doubts: Default::default(),
         };
         Event::Response {

@@ -551,8 +551,12 @@ impl ClientCore {
         {
             self.report_soon(handle);
         }
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        volume.is_memory_reverted |= matches!(notice, Notice::MemoryReverted { .. });
+        // A new attachment would repeat the open writes, which may have been overwritten since they were acknowledged.
+        let may_repeat = fenced && !std::mem::take(&mut volume.is_memory_reverted);
         self.actions.push_back(Action::Notice { volume: handle, notice });
-        if fenced && self.attach_again_for_device(handle) {
+        if may_repeat && self.attach_again_for_device(handle) {
             return;
         }
         let has_guests = fenced && self.notify_gate(handle, Gate::detached);

@@ -471,6 +471,7 @@ impl Node {
                 group: join.group,
                 created: std::mem::take(&mut self.dropped),
                 stable: Version::ZERO,
+                newest: Version::ZERO,
                 doubts: Default::default(),
             }),
             Message::Read(_) if self.unsealed => Message::Failed(Failed::new(FailureKind::NotSealed, "seal it first")),

@@ -30,6 +30,8 @@ pub(super) struct Volume {
     pub(super) seen_commits: SeenCommits,
     /// Whether all operations so far were reads that must not take write access away from another client.
     pub(super) only_probes: bool,
+    /// Whether the attachment has found that this process was reverted, and is about to be fenced (rule FD15).
+    pub(super) is_memory_reverted: bool,
     /// The guest writes in flight, each with the session that submitted it. Tracked because another guest may be served
     /// only after these writes have completed.
     pub(super) guest_writes: Map<OpId, SessionId>,
@@ -81,6 +83,7 @@ impl Volume {
             is_repair: false,
             seen_commits: SeenCommits::default(),
             only_probes: true,
+            is_memory_reverted: false,
             guest_writes: Map::default(),
             guest_probes: Map::default(),
             aging_at: None,

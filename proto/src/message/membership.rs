@@ -158,6 +158,8 @@ pub struct Joined {
     /// The device's last known watermark for the replica group: every write up to this version is on all in-sync
     /// replicas. Zero if unknown.
     pub stable: Version,
+    /// The highest version that the replica has ever stored. Zero if unknown.
+    pub newest: Version,
     /// The writes that the replica may have lost, after the update that the request has made.
     pub doubts: Doubts,
 }
@@ -170,6 +172,7 @@ impl Joined {
         out.put_u8(u8::from(self.created));
         out.put_bytes(&[0; 7]);
         out.put_u64(self.stable.to_bits());
+        out.put_u64(self.newest.to_bits());
         self.doubts.encode(out);
         DataPart::new()
     }
@@ -185,6 +188,7 @@ impl Joined {
             group,
             created,
             stable: Version::from_bits(reader.u64()?),
+            newest: Version::from_bits(reader.u64()?),
             doubts: Doubts::decode(reader)?,
         })
     }

@@ -315,6 +315,7 @@ fn membership() -> impl Strategy<Value = Message> {
                 group,
                 created,
                 stable,
+                newest: stable,
                 doubts: Default::default(),
             }),
             3 => Message::Confirm(Confirm { holder }),

@@ -503,6 +503,8 @@ pub enum Notice {
     },
     /// A member lacks a write that all members once had, so its device has lost commits (rule FD14).
     BehindWatermark { group: GroupIndex, device: DeviceId },
+    /// A member has writes of this generation that the holder does not know, so the holder stops (rule FD15).
+    MemoryReverted { device: DeviceId },
     /// Blocks were found damaged on a member.
     Damage {
         group: GroupIndex,
@@ -601,6 +603,11 @@ impl fmt::Display for Notice {
             Notice::BehindWatermark { group, device } => write!(
                 f,
                 "group {group}: device {device} has lost acknowledged writes; its replica is resynchronized before use"
+            ),
+            Notice::MemoryReverted { device } => write!(
+                f,
+                "device {device} has writes of this attachment that this process does not remember: its host was \
+                 probably reverted to a snapshot with memory. The attachment ends; start its guest again"
             ),
             Notice::Damage { group, device, range } => {
                 write!(

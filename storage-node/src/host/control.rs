@@ -290,6 +290,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             group: group.index,
             created,
             stable,
+            newest: self.store.newest_version(group),
             doubts: self.store.doubts(group),
         };
         self.respond(request, Message::Joined(joined));

@@ -73,6 +73,10 @@ pub trait ReplicaStore {
     /// Returns the write sequence number up to which the replica of `group` is known to have every write. See
     /// [`Store::synced_through`].
     fn synced_through(&self, group: GroupId) -> Version;
+    /// Returns the highest version that the replica of `group` has ever stored, or zero if that is unknown.
+    fn newest_version(&self, _group: GroupId) -> Version {
+        Version::ZERO
+    }
     /// Returns the volume's replicas that the store would discard if it adopted the given snapshot table, because their
     /// stored writes contradict its snapshot boundaries. See [`Store::inconsistent_groups`].
     fn misfits(&self, _volume: VolumeId, _table: &ViewTable) -> Vec<GroupId> {
@@ -349,6 +353,10 @@ impl ReplicaStore for Store {
 
     fn synced_through(&self, group: GroupId) -> Version {
         Store::synced_through(self, group)
+    }
+
+    fn newest_version(&self, group: GroupId) -> Version {
+        Store::newest_version(self, group)
     }
 
     fn misfits(&self, volume: VolumeId, table: &ViewTable) -> Vec<GroupId> {

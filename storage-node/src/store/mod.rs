@@ -395,6 +395,12 @@ impl Store {
             .map_or(Version::ZERO, |engine| engine.cx.index.tables().synced_through(group))
     }
 
+    /// Returns the highest version that the replica of `group` has ever stored. Zero if there is no such replica.
+    pub fn newest_version(&self, group: GroupId) -> Version {
+        let replica = self.engine().and_then(|engine| engine.cx.index.replicas().get(&group));
+        replica.map_or(Version::ZERO, |replica| replica.newest)
+    }
+
     /// Returns the groups of `volume` whose stored index pages do not fit the snapshot history in `table`, for example
     /// because the replica has missed too many snapshot changes. Under that table their pages would be attributed to
     /// the wrong snapshots, so storing it marks the index of these replicas as lost.

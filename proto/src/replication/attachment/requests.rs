@@ -9,7 +9,7 @@ use crate::collections::Map;
 use crate::ids::{DeviceId, Generation, GroupIndex, TableNumber};
 use crate::message::{Failed, FailureKind, Message};
 use crate::planted::Planted;
-use crate::replication::api::RequestId;
+use crate::replication::api::{Notice, RequestId};
 use crate::replication::group::{GroupQuery, ReadFailure, Slot, SlotMask};
 use crate::time::Time;
 
@@ -188,6 +188,13 @@ impl Coordinator {
         }
         if let Some(newer) = self.newer_generation(m, &message) {
             return self.become_fenced(newer);
+        }
+        if let (Purpose::Group(group, _), Message::Joined(joined)) = (purpose, &message)
+            && self.groups[group].has_forgotten_writes(&self.cx, joined)
+        {
+            let device = self.cx.members[m].device;
+            self.cx.notice(Notice::MemoryReverted { device });
+            return self.become_fenced(self.cx.holder.generation);
         }
         match (purpose, message) {
             (Purpose::Group(group, query), message) => {

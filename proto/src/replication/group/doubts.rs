@@ -1,5 +1,5 @@
-//! Members that may have lost acknowledged writes (rules FD3, FD4, FD9, FD12 and FD14): what the holder knows of their
-//! doubts, which members it compares, and when it tells a device that its doubts are settled.
+//! Members that may have lost acknowledged writes (rules FD3, FD4, FD9, FD12, FD14 and FD15): what the holder knows of
+//! their doubts, which members it compares, and when it tells a device that its doubts are settled.
 
 use super::listing::Segment;
 use super::{Group, Replica, Role, Slot, SlotMask};
@@ -7,6 +7,7 @@ use crate::block::{BlockState, Content};
 use crate::coverage::{self, Mark};
 use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{CommitSeq, Version};
+use crate::message::Joined;
 use crate::planted::Planted;
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
@@ -320,6 +321,14 @@ impl Group {
         };
         let awaited = self.in_sync.or(rescue).minus(present);
         awaited.minus(self.startup.loss_accepted)
+    }
+
+    /// Returns true if a member's response shows that this holder had got further than it remembers (rule FD15).
+    pub(crate) fn has_forgotten_writes(&self, cx: &Context, joined: &Joined) -> bool {
+        let is_own_above =
+            |theirs: Version, ours: Version| theirs.generation() == cx.holder.generation && theirs > ours;
+        // New writes may have used up the forgotten numbers before the member responds. They can't raise the watermark.
+        is_own_above(joined.newest, self.last_version(cx)) || is_own_above(joined.stable, self.stable)
     }
 
     /// Returns true if the group may have undone the write `version` on purpose, so that its absence proves nothing.

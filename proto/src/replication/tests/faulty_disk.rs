@@ -727,6 +727,31 @@ fn watermark_of_another_member_reveals_lost_commits() {
 }
 
 #[test]
+fn holder_stops_if_a_member_has_writes_that_it_has_forgotten() {
+    for (newest, stable, is_fenced) in [(0, 0, false), (1, 0, true), (0, 1, true)] {
+        let mut world = written(Planted::Nothing);
+        let last = world.devices[B]
+            .blocks
+            .values()
+            .map(|it| it.state.version)
+            .max()
+            .unwrap();
+        let ahead = |by: u64| Version::from_bits(last.to_bits() + by);
+        world.disconnect(0, B);
+        world.devices[B]
+            .blocks
+            .values_mut()
+            .for_each(|it| it.state.version = ahead(newest));
+        world.devices[B]
+            .stables
+            .extend((stable > 0).then(|| (GroupIndex(0), ahead(stable))));
+        world.connect(0, B);
+        while world.deliver_any() {}
+        assert_eq!(world.is_fenced(0), is_fenced);
+    }
+}
+
+#[test]
 fn no_ejection_while_a_member_lacks_a_write_that_an_in_flight_write_overwrites() {
     let mut world = written(Planted::Nothing);
     world.disconnect(0, A);

@@ -92,6 +92,15 @@ impl Device {
         self.grant_until = now + Duration::from_millis(READ_GRANT_MS);
     }
 
+    fn newest(&self, group: GroupIndex) -> Version {
+        let layout = Layout::fixed(super::GROUPS);
+        let own = self
+            .blocks
+            .iter()
+            .filter(|((chunk, ..), _)| layout.group_of(*chunk) == group);
+        own.map(|(_, held)| held.state.version).max().unwrap_or_default()
+    }
+
     /// Records a write whose data is incomplete after a crash.
     pub(super) fn doubt(&mut self, write: &Write) {
         let (range, version) = (write.range, write.version);
@@ -280,6 +289,7 @@ impl Device {
                     group: join.group,
                     created,
                     stable: self.stables.get(&join.group).copied().unwrap_or_default(),
+                    newest: self.newest(join.group),
                     doubts: self.update_doubts(join),
                 }))
             }

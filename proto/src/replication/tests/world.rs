@@ -214,6 +214,10 @@ impl World {
         self.tell(h, Event::WaitEnded { group, number });
     }
 
+    pub(super) fn is_fenced(&self, h: usize) -> bool {
+        self.holders[h].coordinator.is_fenced()
+    }
+
     pub(super) fn is_idle(&self, h: usize) -> bool {
         self.holders[h].in_flight.is_empty()
     }

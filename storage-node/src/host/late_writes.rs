@@ -90,9 +90,23 @@ impl WriteCheck {
         let is_listed = self
             .writes
             .iter()
-            .any(|write| write.range.overlaps(&run.range) && replaces(write));
+            .any(|write| write.version != Version::ZERO && write.range.overlaps(&run.range) && replaces(write));
         let is_unlisted = may_be_discarded && self.unlisted_from.is_some_and(|from| version >= from);
         matches!(run.state.content, Content::Data(_) | Content::Damaged) && (is_listed || is_unlisted)
+    }
+
+    /// Returns the parts of `run` to save: all of it if it is [wanted](Self::wants), or else the blocks whose earlier
+    /// content a damaged write has replaced. The entries for these have the version zero.
+    fn wanted_parts(&self, run: &Run) -> Vec<Run> {
+        if self.wants(run) {
+            return vec![*run];
+        }
+        if !matches!(run.state.content, Content::Data(_)) || run.state.version.generation() > self.generation {
+            return Vec::new();
+        }
+        let replaced = self.writes.iter().filter(|write| write.version == Version::ZERO);
+        let ranges = replaced.filter_map(|write| write.range.intersection(&run.range));
+        ranges.map(|range| Run { range, ..*run }).collect()
     }
 }
 
@@ -138,12 +152,12 @@ struct RunningCheck {
 
 impl RunningCheck {
     fn add_runs(&mut self, runs: &[Run]) {
-        for run in runs.iter().filter(|run| self.check.wants(run)) {
+        for run in runs.iter().flat_map(|run| self.check.wanted_parts(run)) {
             self.bytes += run.range.bytes();
             for start in (run.range.start()..run.range.end()).step_by(REQUEST_BLOCKS_MAX as usize) {
                 let count = REQUEST_BLOCKS_MAX.min(run.range.end() - start);
                 let range = BlockRange::new(run.range.chunk(), start, count).expect("it is part of the run");
-                self.unread.push_back(Run { range, ..*run });
+                self.unread.push_back(Run { range, ..run });
             }
         }
     }

@@ -246,8 +246,10 @@ impl State {
     /// Adds the writes that `end` discards to the checks of its awaited devices, and of the joining ones. These get
     /// each write too, and their resync would undo it, so they leave the group until they are checked.
     pub(super) fn require_write_checks(&mut self, end: &WaitEnd) {
-        let listed: u64 = end.writes.iter().map(|write| u64::from(write.range.count())).sum();
-        let newest = end.writes.iter().map(|write| write.version).max();
+        // An entry with the version zero stands for the content that a damaged write has replaced.
+        let discarded = || end.writes.iter().filter(|write| write.version != Version::ZERO);
+        let listed: u64 = discarded().map(|write| u64::from(write.range.count())).sum();
+        let newest = discarded().map(|write| write.version).max();
         let unlisted_from = (listed < end.blocks || newest.is_none()).then(|| newest.unwrap_or(Version::ZERO));
         let group = &self.groups[&end.group];
         // A holder could otherwise create a record for every device of the cluster.
@@ -270,7 +272,11 @@ impl State {
         for device in &members {
             let earlier = late.checks.remove(&(*device, end.group));
             let (mut writes, earlier_from) = earlier.map(|it| (it.writes, it.unlisted_from)).unwrap_or_default();
-            writes.extend(&end.writes);
+            match end.subject.awaited.contains(device) {
+                true => writes.extend(&end.writes),
+                // The older content of a joining device is no loss, but merely outdated.
+                false => writes.extend(discarded()),
+            }
             writes.sort_by_key(|write| write.version);
             writes.dedup();
             let cut_from = writes.get(WAIT_WRITES_MAX).map(|write| write.version);

@@ -292,7 +292,8 @@ impl State {
     /// Keeps backups and mirrors from relying on the writes that `end` gives up.
     fn invalidate_copies(&mut self, end: &WaitEnd) {
         let id = end.group.volume;
-        let oldest = end.writes.iter().map(|write| write.version).min();
+        let versions = end.writes.iter().map(|write| write.version);
+        let oldest = versions.filter(|version| version.to_bits() != 0).min();
         let may_be_in_snapshot = self.volumes[&id]
             .history
             .snapshots

@@ -98,6 +98,12 @@ impl UndecidedWrites {
         writes.dedup();
         writes
     }
+
+    /// Iterates over the earlier contents that the damaged writes have replaced. Their versions are unknown, so zero.
+    pub(super) fn replaced_contents(&self) -> impl Iterator<Item = Doubt> {
+        let version = Version::ZERO;
+        self.damaged.iter().map(move |write| Doubt { version, ..*write })
+    }
 }
 
 impl Group {

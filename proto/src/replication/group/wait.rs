@@ -137,6 +137,10 @@ impl Group {
             writes.splice(..0, ranges.map(|&range| Doubt { range, version }));
         }
         let blocks = writes.iter().map(|write| u64::from(write.range.count())).sum();
+        if let (WaitCause::UndecidedWrites, Some(comparison)) = (cause, self.phase.comparison()) {
+            // An awaited device may have the last copy of these contents (rule FD11).
+            writes.extend(comparison.undecided.replaced_contents());
+        }
         writes.truncate(WAIT_WRITES_MAX);
         Some(GroupWait {
             number: self.wait.number,

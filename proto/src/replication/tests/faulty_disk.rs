@@ -520,7 +520,13 @@ fn damaged_write_is_not_declared_lost_while_a_member_is_late() {
         let acknowledged = value(&world, B);
         assert!(read_ends(&mut world, h, 2));
         assert!(!read_ends(&mut world, h, BLOCK));
-        assert_eq!(world.run_until_wait(h).cause, WaitCause::UndecidedWrites);
+        let wait = world.run_until_wait(h);
+        assert_eq!(wait.cause, WaitCause::UndecidedWrites);
+        assert_eq!(
+            wait.writes.last().map(|it| (it.range, it.version)),
+            Some((range(BLOCK, 1), Version::ZERO)),
+            "after a timeout, b must save its older version"
+        );
         come_back(&mut world, h, B);
         check_healed(&mut world, h);
         assert_eq!(value(&world, A), acknowledged);

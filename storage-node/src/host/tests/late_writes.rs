@@ -58,7 +58,15 @@ fn outcome_in(world: &mut World, check: &WriteCheck, listing: StoreReply) -> Res
     while let Some((ticket, request)) = world.host.store.asked.clone().pop_first() {
         let reply = match (request, &listing) {
             (StoreRequest::Collect { above, .. }, _) => {
-                assert_eq!(above, version(1, 4));
+                let wants_any_version = check.writes[0].version == Version::ZERO;
+                assert_eq!(
+                    above,
+                    if wants_any_version {
+                        Version::ZERO
+                    } else {
+                        version(1, 4)
+                    }
+                );
                 listing.clone()
             }
             (StoreRequest::Read { range, .. }, StoreReply::Collected { runs, .. }) => {
@@ -168,4 +176,17 @@ fn late_write_check_returns_the_readable_blocks_after_retries_are_exhausted() {
     }
     let found = outcome_in(&mut world, &check, listing).unwrap();
     assert_eq!(Vec::from_iter(found.iter().map(|it| it.write.range.start())), [399]);
+}
+
+#[test]
+fn content_that_a_damaged_write_has_replaced_is_saved_for_its_blocks_only() {
+    let mut check = check(None);
+    let earlier = [run(0, 64, version(1, 1))];
+    assert_eq!(found(&check, &earlier), []);
+    let replaced = Doubt {
+        version: Version::ZERO,
+        ..check.writes[0]
+    };
+    check.writes.insert(0, replaced);
+    assert_eq!(found(&check, &earlier), [(10, 3)]);
 }

@@ -314,9 +314,12 @@ impl Group {
         {
             return SlotMask::NONE;
         }
-        // A group that has continued with a single replica keeps an older one, which may now be the newest.
+        // A group that has continued with a single replica keeps an older one, which may now be the newest. The
+        // destination of an only replica's move has got each write too.
+        let rescue = self.slots(|replica| self.config.rescue.contains(&cx.members[replica.member].device));
         let rescue = match reverted == self.in_sync {
-            true => self.slots(|replica| self.config.rescue.contains(&cx.members[replica.member].device)),
+            true if self.in_sync.len() == 1 => rescue.or(self.joining),
+            true => rescue,
             false => SlotMask::NONE,
         };
         let awaited = self.in_sync.or(rescue).minus(present);

@@ -697,6 +697,20 @@ fn only_member_that_has_lost_commits_is_not_read_until_the_loss_is_accepted_for_
 }
 
 #[test]
+fn new_holder_does_not_resync_a_joining_device_from_an_only_member_with_lost_commits() {
+    let mut world = single_replica();
+    world.abandon(0);
+    let joining = world.devices[B].id;
+    world.meta.configs[0].joining.push(joining);
+    world.devices[A].mark_lost_commits();
+    world.restart(B);
+    let h = attach(&mut world);
+    assert!(!read_ends(&mut world, h, BLOCK));
+    let wait = world.run_until_wait(h);
+    assert_eq!((wait.cause, wait.awaited), (WaitCause::LostCommits, vec![joining]));
+}
+
+#[test]
 fn only_member_whose_replica_is_gone_waits_for_an_operator() {
     let mut world = single_replica();
     world.crash(A);

@@ -379,6 +379,19 @@ impl Group {
         listed().filter(has_lost).map(|(slot, _)| slot).collect()
     }
 
+    /// Returns true if the newest write of one of `members` is below another's watermark, some member is missing, and the
+    /// comparison has yet to show whether commits were lost (rule FD14).
+    pub(super) fn may_be_behind_watermark(&self, cx: &Context, members: SlotMask) -> bool {
+        if self.in_sync.minus(members).is_empty() || self.phase.comparison().is_some_and(|it| it.is_merged()) {
+            return false;
+        }
+        let replicas = || members.iter().map(|slot| &self.replicas[slot]);
+        // The first watermark of a generation has the number zero, and names no write.
+        let stable_writes = replicas().map(|it| it.stable.min(it.newest));
+        let proven = stable_writes.filter(|it| it.seq().get() > 0).max().unwrap_or_default();
+        !self.may_have_given_up(cx, proven) && replicas().any(|it| it.newest < proven)
+    }
+
     /// Treats `members` as having lost commits, and starts the comparison again (rule FD14).
     pub(super) fn distrust_behind_watermark(&mut self, cx: &mut Context, members: SlotMask) {
         for slot in members.iter() {

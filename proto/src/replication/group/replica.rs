@@ -37,6 +37,8 @@ pub(super) struct Replica {
     /// The stable watermark (the version up to which all in-sync members have every write) that the device reported
     /// when it joined (rule 30).
     pub(super) stable: Version,
+    /// The highest version that the device had stored when it joined. Zero if unknown.
+    pub(super) newest: Version,
     /// Sequence number of the last write in the newest snapshot that this replica is known to hold completely.
     pub(super) synced_through: Version,
     /// Reason why the replica comparison at attach continues without this member, if it does (rule 31).
@@ -158,6 +160,7 @@ impl Replica {
             role,
             joined: false,
             stable: Version::ZERO,
+            newest: Version::ZERO,
             synced_through: Version::ZERO,
             skipped: None,
             dirty: DirtyMap::new(limits.dirty_runs_max),
@@ -206,6 +209,7 @@ impl Replica {
         *self = Replica {
             joined: self.joined,
             stable: self.stable,
+            newest: self.newest,
             skipped: self.skipped,
             has_lost_commits: self.has_lost_commits,
             doubts: std::mem::take(&mut self.doubts),

@@ -86,7 +86,7 @@ impl Group {
         }
         (replica.joined, replica.behind, replica.skipped) = (true, false, None);
         replica.is_late = false;
-        replica.stable = response.stable;
+        (replica.stable, replica.newest) = (response.stable, response.newest);
         replica.health.is_given_up = false;
         self.startup.given_up.remove(slot);
         self.handle_join_response(cx, slot);

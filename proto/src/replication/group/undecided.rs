@@ -180,6 +180,9 @@ impl Group {
         range: BlockRange,
         merged: &MergedReads,
     ) -> bool {
+        if self.may_be_behind_watermark(cx, responded) {
+            return false;
+        }
         let doubts = |slot: Slot| &self.replicas[slot].doubts;
         let doubting = responded
             .iter()

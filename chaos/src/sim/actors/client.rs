@@ -490,7 +490,10 @@ impl ClientActor {
                     after: Some(placed.volume.generation),
                     turn: request.call.turn(),
                     device: request.call.device(),
-                    process: Default::default(),
+                    process: cairn_meta::state::model::Process {
+                        level: ctx.levels.of(ctx.me),
+                        ..Default::default()
+                    },
                 };
                 let call = self.call(ctx, Request::Command(Command::Guest(GuestCommand::Attach(attach))));
                 let attaching = Attaching {

@@ -182,7 +182,7 @@ impl MetaActor {
         if matches!(&command, Command::Guest(GuestCommand::Attach(attach)) if attach.address == INTRUDER) {
             access.name = INTRUDER.to_string();
         }
-        set_caller_level(&mut command, level);
+        set_caller_level(&mut command, level, ctx.levels.cluster);
         self.prepare(ctx, Some(caller), &access, command).map(Step::Propose)
     }
 
@@ -305,8 +305,12 @@ impl MetaActor {
 }
 
 /// Gives a command its caller's feature level, which production reads from a header of the call.
-fn set_caller_level(command: &mut Command, level: Level) {
+fn set_caller_level(command: &mut Command, level: Level, cluster: Level) {
     match command {
+        // A late request may be from before the caller's upgrade. One client id must not appear with two levels.
+        Command::Guest(GuestCommand::Attach(attach)) if attach.process.level != Level::default() => {
+            attach.process.level = attach.process.level.max(cluster);
+        }
         Command::Guest(GuestCommand::Attach(attach)) => attach.process.level = level,
         Command::Recovery(RecoveryCommand::NoteHolding(holding)) => holding.level = level,
         Command::Node(NodeCommand::RegisterNode(register)) => register.feature_level = level.0,

@@ -16,13 +16,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cairn_meta::state::State;
-use cairn_meta::state::command::Command;
+use cairn_meta::state::command::{Command, UnlockSnapshots};
 use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, FinishRecovery};
 use cairn_proto::ids::{ClusterIncarnation, DeviceUuid, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_testkit::rng::Rng;
 
 use super::actors::following::Following;
+use super::actors::meta::Order;
 use super::actors::{Input, operator};
 use super::clock::true_unix_ms;
 use super::msg::{Msg, Request};
@@ -406,6 +407,7 @@ impl World {
                 )?;
             }
             for &volume in state.recovery().newer.keys() {
+                world.unlock_for_discard(&state, volume)?;
                 world.command(DiscardFound { volume }.into())?;
             }
             let served = world
@@ -415,6 +417,23 @@ impl World {
             Ok(served.count() == world.options.volumes.len() && state.recovery().newer.is_empty())
         })?;
         self.check_and_grow_again()
+    }
+
+    /// Unlocks the snapshots that keep the newer replicas of `volume` from being discarded. After an accepted loss,
+    /// these replicas may be the last ones of the snapshots from before the recovery.
+    fn unlock_for_discard(&mut self, state: &State, volume: VolumeId) -> Result<(), Violation> {
+        let has_lost = state.groups_of(volume).any(|(_, group)| group.origin.loss_accepted);
+        let Some(record) = state.volumes().get(&volume).filter(|_| has_lost) else {
+            return Ok(());
+        };
+        let locked = record.history.snapshots.iter().filter(|(_, it)| it.lock.is_some());
+        let at_risk = locked.filter(|(_, it)| it.cut.generation().get() < record.generation_floor);
+        let snapshots = Vec::from_iter(at_risk.map(|(layer, _)| (volume, *layer)));
+        if snapshots.is_empty() {
+            return Ok(());
+        }
+        self.users.unlocked.extend(&snapshots);
+        self.tell_leader(Order::Command(UnlockSnapshots { snapshots }.into()))
     }
 
     fn check_and_grow_again(&mut self) -> Result<(), Violation> {

@@ -35,6 +35,9 @@ impl World {
             .locks
             .retain(|_, (incarnation, _)| *incarnation == state.incarnation());
         for (at, taken) in self.users.taken.iter().enumerate() {
+            if self.users.unlocked.contains(&(taken.volume, taken.layer)) {
+                continue;
+            }
             let is_locked = taken.record(state).is_some_and(|snapshot| snapshot.lock.is_some());
             let volume = state.volumes().get(&taken.volume);
             let replicas = volume.map_or(0, |it| it.target_redundancy().replicas);

@@ -109,6 +109,8 @@ pub(super) struct Users {
     /// The locked snapshots, as indexes of `taken`. Each has the metadata incarnation and its volume's number of
     /// replicas at the time of the lock.
     locks: BTreeMap<usize, (ClusterIncarnation, u8)>,
+    /// The snapshots that the operator has asked to unlock with the cluster key.
+    pub(super) unlocked: BTreeSet<(VolumeId, Layer)>,
     /// The time until which no new guest is started on each volume.
     resting: BTreeMap<VolumeId, Time>,
     readers: BTreeMap<VolumeHandle, readers::Reader>,
@@ -139,6 +141,7 @@ impl Users {
             restored_sizes: Vec::new(),
             flattening: BTreeSet::new(),
             locks: BTreeMap::new(),
+            unlocked: BTreeSet::new(),
             resting: BTreeMap::new(),
             readers: BTreeMap::new(),
             readers_made: 0,

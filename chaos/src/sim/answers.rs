@@ -316,6 +316,7 @@ impl World {
                     || self.last_granted(id) > session_generation
                     || self.users.has_forced(id)
                     || self.recoveries.seen.is_outlived(id, session_generation)
+                    || self.has_other_owner(index)
                 {
                     self.close_fenced(index);
                     return Ok(());

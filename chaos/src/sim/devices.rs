@@ -475,6 +475,18 @@ impl World {
         ))
     }
 
+    /// Whether `session` is of a block device, and the metadata servers have given its disk to another guest. That guest
+    /// need not have attached the volume yet.
+    pub(super) fn has_other_owner(&self, session: usize) -> bool {
+        if !self.devices.states.contains_key(&session) {
+            return false;
+        }
+        let named = self.names.guests[session];
+        let seen = self.devices.seen.get(&named.volume);
+        let owner = seen.and_then(|seen| owner_in(&seen.record));
+        owner.is_some_and(|owner| owner != named.first_session)
+    }
+
     pub(super) fn watch_guests(&mut self) -> Result<(), Violation> {
         let mut states = self
             .meta_states()

@@ -120,7 +120,8 @@ impl ClusterView<'_> {
                 Liveness::Unknown
             }
             None => Liveness::Dead,
-            Some(served) if has_just_moved && !served.is_empty() => Liveness::Alive,
+            // The last report may be older than the connection of the host that has got the volume.
+            Some(_) if has_just_moved => Liveness::Alive,
             Some(served) if served.iter().all(can_follow) => Liveness::Dead,
             Some(_) if self.portal_state(export) == admin::State::Unknown => Liveness::Unknown,
             Some(_) => Liveness::Alive,

@@ -207,6 +207,15 @@ fn target_moves_to_another_export_only_after_a_delay_and_if_all_initiators_reach
 }
 
 #[test]
+fn target_stays_after_a_grant_even_if_the_last_report_lists_no_initiator() {
+    let (mut rig, _, b) = served();
+    rig.pass_connected(1, &[], &[b]);
+    assert!(matches!(rig.claim_as(2, b, Path), Busy(_)));
+    rig.pass_connected(3, &[], &[b]);
+    assert_eq!(rig.claim_as(2, b, Path), Granted);
+}
+
+#[test]
 fn a_new_leader_gives_the_serving_export_time_to_report() {
     let (mut rig, _, b) = served();
     rig.pass(10);

@@ -1,7 +1,7 @@
 //! Seeds that test access by remote hosts over NVMe (rules NV2, NV4, NV5 and NV7). The simulated clients export the
 //! volume, and the hosts of [`crate::initiators`] take the place of guests. The cluster is small, so a seed is cheap.
 //!
-//! Beside the hosts, users may take and delete snapshots, nodes may compress and scrub, and one disk may be faulty.
+//! Beside the hosts, all features run that need no ordinary guest, such as snapshots, drains and a faulty disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use cairn_testkit::rng::Rng;
 use super::actors::client::ClientRequest;
 use super::actors::meta::Order;
 use super::actors::{Actor, Input};
-use super::ending::Goal;
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::{Ending, FaultOptions, Focus, Options};
@@ -178,9 +177,10 @@ impl World {
             let delay = self.initiators.rng.span(Duration::ZERO, self.options.faults.interval);
             self.later(delay, Strike::Next);
         }
-        self.begin_snapshots();
-        self.begin_bad_disk();
-        self.begin_compression()?;
+        if self.options.qos.is_some() {
+            self.limit_at_random()?;
+        }
+        self.begin_features()?;
         self.pass(self.options.faulty)?;
         self.heal()?;
         (0..self.options.nodes).for_each(|node| self.fill(node, false));
@@ -198,12 +198,11 @@ impl World {
             self.initiators.hosts.issue(block % count, Workload::Increment, block);
             self.await_hosts(PROGRESS, is_ready)?;
         }
+        self.outlast_twin()?;
+        self.free_all();
         self.finish_orders(self.restores())?;
-        self.take_last_snapshot()?;
-        self.finish_compression()?;
-        self.reach(Goal::Blocks)?;
-        self.end_snapshots()?;
-        self.check_compression()?;
+        self.finish_features()?;
+        self.check_disk_growth()?;
         self.check_hosts()?;
         self.faulting.counts.append(&mut self.initiators.hosts.checker.counts);
         Ok(Checked {

@@ -552,7 +552,8 @@ impl Options {
 
     fn fill(&mut self) {
         self.add_faults(|kind| kind == FaultKind::Full);
-        for volume in &mut self.volumes {
+        // Remote hosts move on to unwritten blocks by themselves, and their volume is too small for this region.
+        for volume in self.volumes.iter_mut().filter(|_| !self.initiators) {
             volume.regions.push(UNWRITTEN);
         }
     }

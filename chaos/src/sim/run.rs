@@ -229,14 +229,7 @@ impl World {
         self.finish_schedules()?;
         self.finish_orders(restores)?;
         self.end_sessions()?;
-        self.take_last_snapshot()?;
-        self.finish_replica_changes()?;
-        self.come_to_balance()?;
-        self.regain_replicas()?;
-        self.finish_compression()?;
-        self.come_to_rest()?;
-        self.end_snapshots()?;
-        self.check_compression()?;
+        self.finish_features()?;
         self.check_health()?;
         self.check_partition()?;
         self.count_operations();
@@ -355,6 +348,19 @@ impl World {
         self.begin_devices()?;
         self.busy = true;
         self.begin_faults();
+        self.begin_features()?;
+        if self.options.recoveries > 0 {
+            return self.load_with_recoveries();
+        }
+        let span = self.options.faulty;
+        self.run_until(span, |world| {
+            world.history.ops().len() >= world.options.ops_max as usize
+        })?;
+        Ok(())
+    }
+
+    /// Starts the features that run beside any workload.
+    pub(super) fn begin_features(&mut self) -> Result<(), Violation> {
         self.begin_snapshots();
         self.begin_bad_disk();
         self.begin_twin();
@@ -367,14 +373,19 @@ impl World {
         if self.options.upgrade {
             self.begin_upgrade();
         }
-        if self.options.recoveries > 0 {
-            return self.load_with_recoveries();
-        }
-        let span = self.options.faulty;
-        self.run_until(span, |world| {
-            world.history.ops().len() >= world.options.ops_max as usize
-        })?;
         Ok(())
+    }
+
+    /// Lets the work of the features end after the faults, and checks its result and that the replicas are equal.
+    pub(super) fn finish_features(&mut self) -> Result<(), Violation> {
+        self.take_last_snapshot()?;
+        self.finish_replica_changes()?;
+        self.come_to_balance()?;
+        self.regain_replicas()?;
+        self.finish_compression()?;
+        self.come_to_rest()?;
+        self.end_snapshots()?;
+        self.check_compression()
     }
 
     /// Waits until all operations, opens and closes have ended. Fails if one stays pending, unless an exception in

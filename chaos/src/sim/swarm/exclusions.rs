@@ -261,11 +261,13 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     },
     Exclusion {
         one: parts![S::Initiators],
-        other: parts![
-            F::Recovery, F::NamedGuests, F::Operations, F::FullDevices, F::VolumeGrowth, F::Space, F::Scans, F::Limits,
-            F::Twins, F::DiskGrowth, F::ReplicaChanges, F::Upgrade, F::MissingReplica, F::LastingPartition, F::Outages,
-        ],
-        reason: Reason::Gap("These features drive or check ordinary guests, or need the phases of an ordinary seed."),
+        other: parts![F::NamedGuests, F::Scans, F::LastingPartition],
+        reason: Reason::Contradiction("These features act on ordinary guests, and the remote hosts take their place."),
+    },
+    Exclusion {
+        one: parts![S::Initiators],
+        other: parts![F::Recovery],
+        reason: Reason::Gap("The checker of remote hosts follows one log. Unit and end-to-end tests recover such volumes."),
     },
 ];
 

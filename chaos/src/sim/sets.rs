@@ -26,7 +26,7 @@ use cairn_testkit::rng::Rng;
 use super::actors::Actor;
 use super::actors::meta::Order;
 use super::actors::mover::STORE;
-use super::options::Options;
+use super::options::{Focus, Options};
 use super::process::Process;
 use super::schedules::MOVERS;
 use super::world::World;
@@ -87,6 +87,8 @@ impl Options {
     pub(super) fn use_sets(&mut self) {
         self.use_schedules();
         self.sets = true;
+        // The checker requires a set with fixed members, and a clone would be a new one.
+        self.focus = Focus::Instants;
         if let [only] = &self.volumes[..] {
             self.volumes.push(only.clone());
         }

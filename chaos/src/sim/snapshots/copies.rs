@@ -111,10 +111,11 @@ impl World {
         let share = *self.users.rng.pick(&[0, 500, 1000]);
         let mut snapshots = Vec::new();
         for (id, volume) in volumes.iter().flatten() {
-            let kept =
-                volume.history.snapshots.iter().filter(|(_, it)| {
-                    it.kind == SnapshotKind::Live && it.lock.is_none() && self.users.rng.permille(share)
-                });
+            let kept = volume.history.snapshots.iter().filter(|(_, it)| {
+                // The checkers of schedules require that only the leader deletes their snapshots.
+                let is_timed = self.options.schedules && (!it.schedule.is_empty() || it.expires_ms.is_some());
+                it.kind == SnapshotKind::Live && it.lock.is_none() && !is_timed && self.users.rng.permille(share)
+            });
             snapshots.extend(kept.map(|(layer, _)| (*id, *layer)));
         }
         if !snapshots.is_empty() {

@@ -415,7 +415,8 @@ impl World {
             ancestors,
             is_source: false,
             is_on_devices: false,
-            may_vanish: false,
+            // The snapshot that a rollback keeps expires, and seeds about the calendar skip days.
+            may_vanish: snapshot.expires_ms.is_some() && self.options.calendar,
         });
         users.count(if cut == Version::end_of(cut.generation()) {
             "taken-at-rest"

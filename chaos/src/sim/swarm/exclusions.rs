@@ -250,9 +250,9 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         ),
     },
     Exclusion {
-        one: parts![S::Schedules, S::Calendar, S::Sets],
-        other: parts![F::Snapshots],
-        reason: Reason::Gap("Each of the two checkers takes a snapshot that the other side deletes for a lost one."),
+        one: parts![S::Sets, S::Initiators],
+        other: &[Part::Case("clones and rollbacks (`use_sets`, `use_initiators`)")],
+        reason: Reason::Gap("The checkers of sets and of remote hosts follow a fixed list of volumes and their writes."),
     },
     Exclusion {
         one: parts![S::Schedules, S::Calendar, S::Sets],

@@ -55,7 +55,10 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
     if device.lost_writes {
         return Some((
             ProblemCode::DeviceLostWrites,
-            format!("{name}: {}; replace or reformat the device", device.problem),
+            format!(
+                "{name}: {}; replace or reformat the device once all other devices are up",
+                device.problem
+            ),
         ));
     }
     if found.state() == admin::State::Failed {

@@ -277,7 +277,7 @@ impl Device {
             features: 0,
             cluster,
             device,
-            recovered: CommitSeq(0),
+            start: Default::default(),
             commit: CommitSeq(0),
             client: ClientId([sender as u8 + 1; 16]),
             limits: PeerLimits::default(),

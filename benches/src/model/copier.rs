@@ -27,7 +27,7 @@ pub(super) fn handshake(meta: &Meta, node: usize) -> [Envelope; 2] {
         features: 0,
         cluster: CLUSTER,
         device: meta::device_id(node),
-        recovered: CommitSeq(0),
+        start: Default::default(),
         commit: CommitSeq(0),
         client: ClientId([7; 16]),
         limits: PeerLimits::default(),

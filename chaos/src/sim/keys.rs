@@ -225,7 +225,7 @@ pub fn hello(cluster: ClusterId, device: DeviceId, shown: Option<Capability>) ->
         features: features::NONE,
         cluster,
         device,
-        recovered: CommitSeq(0),
+        start: Default::default(),
         commit: CommitSeq(0),
         client: ClientId::default(),
         limits: PeerLimits::default(),

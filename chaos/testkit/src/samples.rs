@@ -139,7 +139,11 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
             features: features::NONE,
             cluster: ClusterId([2; 16]),
             device: DeviceId::default(),
-            recovered: CommitSeq(1),
+            start: DeviceStart {
+                id: 4,
+                recovered: CommitSeq(1),
+                unverified_since: Some(CommitSeq(1)),
+            },
             commit: CommitSeq(2),
             client: ClientId([3; 16]),
             limits: PeerLimits::default(),

@@ -7,7 +7,7 @@ use cairn_proto::collections::Map;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Correlation, DeviceId};
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::message::{Envelope, Hello, Message, PeerLimits, WriteData, features};
+use cairn_proto::message::{DeviceStart, Envelope, Hello, Message, PeerLimits, WriteData, features};
 use cairn_proto::replication::{self, RequestId};
 use cairn_proto::time::Time;
 
@@ -54,7 +54,8 @@ pub(super) struct Device {
     pub(super) locating: Backoff,
     /// Sequence number of the latest commit that the device has made durable, as reported in its last `Hello` message.
     pub(super) commit: CommitSeq,
-    pub(super) recovered: CommitSeq,
+    /// The device's last start, from the same message.
+    start: DeviceStart,
     features: u64,
     limits: PeerLimits,
     in_flight: Map<Correlation, InFlight>,
@@ -88,7 +89,7 @@ impl Device {
             locate_at: Time::ZERO,
             locating: Backoff::default(),
             commit: CommitSeq(0),
-            recovered: CommitSeq(0),
+            start: DeviceStart::default(),
             features: features::NONE,
             limits: PeerLimits::default(),
             in_flight: Map::default(),
@@ -146,10 +147,10 @@ impl Device {
             );
         }
         self.limits = limits;
-        if theirs.recovered != self.recovered {
+        if theirs.start.recovered != self.start.recovered {
             self.path.history.record_restart();
         }
-        (self.commit, self.recovered) = (theirs.commit, theirs.recovered);
+        (self.commit, self.start) = (theirs.commit, theirs.start);
         self.features = theirs.features;
         self.link = Link::Up { conn };
         self.backoff.reset();
@@ -163,7 +164,7 @@ impl Device {
         let connected = replication::Event::Connected {
             device: self.id,
             commit: self.commit,
-            recovered: self.recovered,
+            start: self.start,
         };
         [connected, self.location_event()]
     }

@@ -61,7 +61,7 @@ impl ClientCore {
             features: features::NONE,
             cluster: self.config.cluster,
             device,
-            recovered: CommitSeq(0),
+            start: Default::default(),
             commit: CommitSeq(0),
             client: self.config.client,
             limits: PeerLimits::default(),

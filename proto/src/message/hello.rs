@@ -63,6 +63,43 @@ impl Default for PeerLimits {
     }
 }
 
+/// What a device says about its last start, so that a client can tell whether it has lost commits (rule 27).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DeviceStart {
+    /// A number that is new for each start. Two starts from the same image of a disk differ only in this.
+    pub id: u64,
+    /// The count of durable commits that the device found at this start.
+    pub recovered: CommitSeq,
+    /// The lowest count with which the device has started since the metadata servers last checked it, or `None` if they
+    /// have checked this start (rule FD2). It shows a loss at an earlier start that the client has missed.
+    pub unverified_since: Option<CommitSeq>,
+}
+
+impl DeviceStart {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.id);
+        out.put_u64(self.recovered.0);
+        out.put_u8(self.unverified_since.is_some().into());
+        out.put_bytes(&[0; 7]);
+        out.put_u64(self.unverified_since.unwrap_or_default().0);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<DeviceStart, DecodeError> {
+        let (id, recovered) = (reader.u64()?, CommitSeq(reader.u64()?));
+        let is_unverified = reader.bool("unverified")?;
+        reader.zeroes(7)?;
+        let unverified_since = match is_unverified {
+            true => Some(CommitSeq(reader.u64()?)),
+            false => reader.zeroes(8).map(|()| None)?,
+        };
+        Ok(DeviceStart {
+            id,
+            recovered,
+            unverified_since,
+        })
+    }
+}
+
 /// Handshake message. The client names the device it wants to reach; the device responds with its own identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
@@ -78,9 +115,8 @@ pub struct Hello {
     pub cluster: ClusterId,
     /// From a client: the requested device. From a device: its own id.
     pub device: DeviceId,
-    /// From a device: the count of durable commits that it found at startup, or a higher one. A client compares it with
-    /// the last count it saw, to detect lost writes. Zero from a client.
-    pub recovered: CommitSeq,
+    /// From a device: its last start. The default value from a client.
+    pub start: DeviceStart,
     /// From a device: its current count of durable commits. Zero from a client.
     pub commit: CommitSeq,
     /// Id of the client process; zero if the sender is a device.
@@ -117,7 +153,7 @@ impl Hello {
         out.put_bytes(&self.cluster.0);
         out.put_bytes(&self.device.uuid.0);
         out.put_u64(self.device.incarnation.0);
-        out.put_u64(self.recovered.0);
+        self.start.encode(out);
         out.put_u64(self.commit.0);
         out.put_bytes(&self.client.0);
         out.put_u32(self.limits.requests_in_flight);
@@ -153,7 +189,7 @@ impl Hello {
             uuid: DeviceUuid(reader.array()?),
             incarnation: Incarnation(reader.u64()?),
         };
-        let recovered = CommitSeq(reader.u64()?);
+        let start = DeviceStart::decode(reader)?;
         let commit = CommitSeq(reader.u64()?);
         let client = ClientId(reader.array()?);
         let requests_in_flight = reader.u32()?;
@@ -177,7 +213,7 @@ impl Hello {
             features,
             cluster,
             device,
-            recovered,
+            start,
             commit,
             client,
             limits,

@@ -26,7 +26,7 @@ pub use damaged::Damaged;
 pub use echo::Padding;
 pub use failed::{Failed, FailureKind};
 pub use fetch::Fetch;
-pub use hello::{Hello, PeerLimits, Purpose, features};
+pub use hello::{DeviceStart, Hello, PeerLimits, Purpose, features};
 pub use membership::{Confirm, Join, Joined, Release, ReplicaRole, Seal, Sealed};
 pub use read::{Read, ReadResponse};
 pub use recovery::{Describe, ShownIncarnation};

@@ -110,7 +110,11 @@ fn hello() -> impl Strategy<Value = Message> {
                         uuid: DeviceUuid(uuid),
                         incarnation: Incarnation(incarnation),
                     },
-                    recovered: CommitSeq(recovered),
+                    start: DeviceStart {
+                        id: !features,
+                        recovered: CommitSeq(recovered),
+                        unverified_since: recovered.checked_sub(commit).map(CommitSeq),
+                    },
                     commit: CommitSeq(commit),
                     client: ClientId(client),
                     limits: PeerLimits::default(),

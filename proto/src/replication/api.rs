@@ -16,7 +16,7 @@ use crate::checksum::Checksums;
 use crate::descriptor::Descriptor;
 use crate::frame::Class;
 use crate::ids::{ClusterIncarnation, CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
-use crate::message::Message;
+use crate::message::{DeviceStart, Message};
 use crate::tasks::{Task, TaskResponse};
 use crate::units::{BlockRange, ByteSize};
 
@@ -169,9 +169,8 @@ pub enum Event {
         device: DeviceId,
         /// The device's current count of durable commits, from its `Hello`.
         commit: CommitSeq,
-        /// The count of durable commits that the device found at startup, from its `Hello`. Used to detect writes lost
-        /// in a restart.
-        recovered: CommitSeq,
+        /// The device's last start, from its `Hello`. Used to detect writes lost in a restart.
+        start: DeviceStart,
     },
     /// The metadata service has issued a new access token for the volume, with the same fencing token. It is sent to
     /// connected devices before any later request.

@@ -334,6 +334,7 @@ fn run(
     let io_engine = engine.kind();
     tracing::info!(device = %identity.device, commit = %recovered, io_engine = io_engine.as_str(), "device opened");
     let mut host_config = HostConfig::new(identity.cluster, config.node.roots(), identity.device);
+    host_config.start_id = started.as_nanos();
     host_config.limits = config.host;
     host_config.limits.medium = super::medium::medium_of(&file);
     host_config.level = cairn_api::program_level();

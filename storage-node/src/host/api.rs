@@ -54,6 +54,8 @@ pub struct HostConfig {
     pub roots: Roots,
     /// Id of the device, according to its superblock.
     pub device: DeviceId,
+    /// A number that is new each time the device is opened, by which clients notice a restart.
+    pub start_id: u64,
     /// Feature level of the program, which determines the protocol versions that it offers.
     pub level: Level,
     pub limits: HostLimits,
@@ -70,6 +72,7 @@ impl HostConfig {
             cluster,
             roots,
             device,
+            start_id: 0,
             level: FEATURE_LEVEL,
             limits: HostLimits::default(),
             background: BackgroundConfig::OFF,

@@ -5,8 +5,8 @@
 use cairn_proto::doubt::DoubtUpdate;
 use cairn_proto::ids::{ClientId, Correlation, GroupId, Version, VolumeId};
 use cairn_proto::message::{
-    Confirm, Empty, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release,
-    ReplicaRole, Seal,
+    Confirm, DeviceStart, Empty, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits,
+    Release, ReplicaRole, Seal,
 };
 use cairn_proto::planted::Planted;
 use cairn_proto::qos::Share;
@@ -79,7 +79,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             features: cairn_proto::message::features::FETCH | cairn_proto::message::features::ECHO,
             cluster: self.config.cluster,
             device: self.config.device,
-            recovered: self.store.recovered(),
+            start: DeviceStart {
+                id: self.config.start_id,
+                recovered: self.store.recovered(),
+                unverified_since: self.store.commit_check().unverified_since,
+            },
             commit: self.store.commit(),
             client: ClientId::default(),
             limits: PeerLimits {

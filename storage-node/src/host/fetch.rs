@@ -278,7 +278,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             features: features::NONE,
             cluster: self.config.cluster,
             device: peer.key.device,
-            recovered: CommitSeq(0),
+            start: Default::default(),
             commit: CommitSeq(0),
             client: ClientId(self.config.device.uuid.0),
             limits: PeerLimits::default(),
@@ -340,7 +340,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             || theirs.version_max < self.config.level.previous().version()
         {
             "the source device and this device have no protocol version in common"
-        } else if theirs.recovered != peer.key.recovered || known.is_some_and(|known| theirs.commit < known) {
+        } else if theirs.start.recovered != peer.key.recovered || known.is_some_and(|known| theirs.commit < known) {
             // The holder will notice the restart itself, and compare the source's replica if it lost commits.
             return self.drop_peer(id, FailureKind::NotFetched, "the source device has restarted");
         } else {

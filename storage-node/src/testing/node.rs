@@ -332,7 +332,7 @@ pub fn hello(whom: Whom, features: u64) -> Message {
         features,
         cluster: whom.cluster,
         device: whom.device,
-        recovered: CommitSeq(0),
+        start: Default::default(),
         commit: CommitSeq(0),
         client: ClientId([1; 16]),
         limits: PeerLimits::default(),

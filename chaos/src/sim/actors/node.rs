@@ -665,6 +665,7 @@ impl NodeActor {
     fn host_config(&self) -> HostConfig {
         let setup = &self.setup;
         HostConfig {
+            start_id: setup.run.into(),
             level: setup.level,
             limits: setup.host,
             background: setup.background,

@@ -226,7 +226,7 @@ fn hello(device: DeviceId, cluster: ClusterId) -> Envelope {
         features: features::NONE,
         cluster,
         device,
-        recovered: CommitSeq(0),
+        start: Default::default(),
         commit: CommitSeq(0),
         client: ClientId([9; 16]),
         limits: PeerLimits::default(),

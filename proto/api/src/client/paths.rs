@@ -116,7 +116,7 @@ impl MetaClient {
             features: features::NONE,
             cluster: self.identity().cluster(),
             device,
-            recovered: CommitSeq(0),
+            start: Default::default(),
             commit: CommitSeq(0),
             client: ClientId::default(),
             limits: PeerLimits::default(),

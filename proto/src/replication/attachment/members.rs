@@ -16,7 +16,7 @@ use crate::card::DeviceCard;
 use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::{CommitSeq, DeviceId, GroupIndex};
-use crate::message::{Confirm, Failed, Message, Seal};
+use crate::message::{Confirm, DeviceStart, Failed, Message, Seal};
 use crate::replication::GroupConfig;
 use crate::replication::api::{Notice, RequestId};
 use crate::replication::group::{Slot, SlotMask};
@@ -32,10 +32,22 @@ pub struct SeenCommits(Vec<SeenCommit>);
 struct SeenCommit {
     device: DeviceId,
     commit: CommitSeq,
-    recovered: Option<CommitSeq>,
+    start: Option<DeviceStart>,
+    has_lost_before: bool,
     is_connected: bool,
     /// True if the device has lost commits, and has not marked all of the volume's replicas yet.
     has_unrecorded_loss: bool,
+}
+
+/// What the counts in a device's `Hello` say about the commits that this client has seen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CommitFinding {
+    /// The device has all of them.
+    Complete,
+    /// The device had reached `expected`, and has gone back to `found`.
+    Lost { expected: CommitSeq, found: CommitSeq },
+    /// The device has restarted after an earlier loss, so an older image of its disk may have a higher count.
+    Unprovable,
 }
 
 /// Index of a device in the client's table of all devices that store replicas of the attached volume.
@@ -137,9 +149,10 @@ pub(crate) struct Member {
     pub(crate) view_sync: ViewSync,
     /// Highest count of durable commits that this device has reported.
     pub(crate) commit: CommitSeq,
-    /// Count of durable commits that the device found at startup, from its last `Hello`. A changed value shows that the
-    /// device has restarted.
-    pub(crate) recovered: Option<CommitSeq>,
+    /// The device's last start, from its last `Hello`.
+    pub(crate) start: Option<DeviceStart>,
+    /// True if this client has seen the device lose commits. It has then used some numbers twice (rule FD2).
+    has_lost_before: bool,
     /// True if the connection of the previous attachment may still be open. Its `Hello` is then reported again, and is
     /// older than `commit`.
     may_repeat_hello: bool,
@@ -186,7 +199,8 @@ impl Member {
             descriptor_sync: DescriptorSync::Due,
             view_sync: ViewSync::default(),
             commit: CommitSeq(0),
-            recovered: None,
+            start: None,
+            has_lost_before: false,
             may_repeat_hello: false,
             grant_until: Time::ZERO,
             card: None,
@@ -202,26 +216,36 @@ impl Member {
         }
     }
 
-    /// Records the commit counts from a device's `Hello`. If the device has lost commits that it had acknowledged,
-    /// returns the count that it should have had (rule 27).
+    /// Records the commit counts from a device's `Hello`, and returns what they say about its disk (rule 27).
     ///
-    /// After a restart `recovered`, the count that the device found at startup, is compared. The current count could
-    /// hide the loss, because the device may have committed for other clients since.
-    pub(crate) fn handle_hello(&mut self, commit: CommitSeq, recovered: CommitSeq) -> Option<CommitSeq> {
+    /// After a restart, the count that the device found at startup is compared. The current count could hide the loss,
+    /// because the device may have committed for other clients since.
+    fn handle_hello(&mut self, commit: CommitSeq, start: DeviceStart) -> CommitFinding {
         let expected = self.commit;
-        let has = match self.recovered {
-            Some(before) if before != recovered => recovered,
-            _ => commit,
-        };
-        let is_repeated = std::mem::take(&mut self.may_repeat_hello) && self.recovered == Some(recovered);
-        self.recovered = Some(recovered);
-        if has < expected && !is_repeated {
-            coverage::hit(Mark::HolderSeesLostCommits);
-            self.commit = commit;
-            return Some(expected);
+        let before = self.start.replace(start);
+        if std::mem::take(&mut self.may_repeat_hello) && before == Some(start) {
+            self.commit = commit.max(expected);
+            return CommitFinding::Complete;
         }
-        self.commit = commit.max(expected);
-        None
+        let has_restarted = before.is_some_and(|it| (it.id, it.recovered) != (start.id, start.recovered));
+        let mut found = commit;
+        if has_restarted {
+            // An unchanged value is from before the last connection, so it is below `expected` without any loss.
+            let is_new = |since: &CommitSeq| before.and_then(|it| it.unverified_since) != Some(*since);
+            let lowest = start.unverified_since.filter(is_new).unwrap_or(start.recovered);
+            found = lowest.min(start.recovered);
+        }
+        let finding = if found < expected {
+            coverage::hit(Mark::HolderSeesLostCommits);
+            CommitFinding::Lost { expected, found }
+        } else if has_restarted && self.has_lost_before {
+            CommitFinding::Unprovable
+        } else {
+            self.commit = commit.max(expected);
+            return CommitFinding::Complete;
+        };
+        (self.commit, self.has_lost_before) = (commit, true);
+        finding
     }
 
     /// Records that the device served `request`, which shows that it had seen no other client take over the volume.
@@ -371,7 +395,7 @@ impl Coordinator {
 
     /// Handles a new connection to a device: checks whether it has lost committed writes, then sends it a `Seal`
     /// request to fence the volume's earlier writers.
-    pub(super) fn handle_connected(&mut self, device: DeviceId, commit: CommitSeq, recovered: CommitSeq) {
+    pub(super) fn handle_connected(&mut self, device: DeviceId, commit: CommitSeq, start: DeviceStart) {
         let Some(m) = self.cx.members.find(device) else { return };
         let now = self.cx.now;
         let member = &mut self.cx.members[m];
@@ -381,14 +405,17 @@ impl Coordinator {
         if !self.cx.is_active() {
             return;
         }
-        if let Some(expected) = self.cx.members[m].handle_hello(commit, recovered) {
-            let found = commit.min(recovered);
-            self.cx.notice(Notice::LostCommits {
-                device,
-                expected,
-                found,
-            });
-            self.handle_lost_commits(m);
+        match self.cx.members[m].handle_hello(commit, start) {
+            CommitFinding::Complete => {}
+            CommitFinding::Lost { expected, found } => {
+                self.cx.notice(Notice::LostCommits {
+                    device,
+                    expected,
+                    found,
+                });
+                self.handle_lost_commits(m);
+            }
+            CommitFinding::Unprovable => self.handle_lost_commits(m),
         }
         self.cx.seal(m);
     }
@@ -462,7 +489,8 @@ impl Coordinator {
             SeenCommit {
                 device: member.device,
                 commit: member.commit,
-                recovered: member.recovered,
+                start: member.start,
+                has_lost_before: member.has_lost_before,
                 is_connected: member.connected,
                 has_unrecorded_loss: replicas.any(|(group, slot)| self.groups[group].has_unrecorded_loss(slot)),
             }
@@ -478,7 +506,7 @@ impl Coordinator {
                 continue;
             };
             let member = &mut self.cx.members[m];
-            (member.commit, member.recovered) = (it.commit, it.recovered);
+            (member.commit, member.start, member.has_lost_before) = (it.commit, it.start, it.has_lost_before);
             member.may_repeat_hello = it.is_connected;
             if it.has_unrecorded_loss {
                 self.handle_lost_commits(m);
@@ -560,27 +588,75 @@ impl Coordinator {
 mod tests {
     use super::*;
 
-    #[test]
-    fn device_commit_regression_is_detected_despite_later_commits() {
+    fn start(id: u64, recovered: u64, unverified_since: Option<u64>) -> DeviceStart {
+        DeviceStart {
+            id,
+            recovered: CommitSeq(recovered),
+            unverified_since: unverified_since.map(CommitSeq),
+        }
+    }
+
+    /// Returns a member that has connected after the start `first`, and has reached commit 100.
+    fn member_at_100(first: DeviceStart) -> Member {
         let mut member = Member::new(DeviceId::default(), Time::ZERO);
-        assert_eq!(member.handle_hello(CommitSeq(40), CommitSeq(10)), None);
+        assert_eq!(member.handle_hello(CommitSeq(40), first), CommitFinding::Complete);
         member.saw_commit(CommitSeq(100));
+        member
+    }
+
+    #[test]
+    fn hello_reveals_lost_commits_despite_later_commits() {
+        let lost = |found| CommitFinding::Lost {
+            expected: CommitSeq(100),
+            found: CommitSeq(found),
+        };
+        let (checked, unchecked) = (start(1, 10, None), start(1, 10, Some(10)));
+        for (case, first, second, commit, expected) in [
+            ("reconnect", unchecked, unchecked, 120, CommitFinding::Complete),
+            (
+                "restart",
+                checked,
+                start(2, 100, Some(100)),
+                120,
+                CommitFinding::Complete,
+            ),
+            (
+                "restart, no check",
+                unchecked,
+                start(2, 100, Some(10)),
+                120,
+                CommitFinding::Complete,
+            ),
+            ("older disk", checked, start(2, 90, None), 120, lost(90)),
+            ("older disk and memory", checked, checked, 90, lost(90)),
+            ("same image", unchecked, start(2, 10, Some(10)), 120, lost(10)),
+            (
+                "older disk, two restarts",
+                checked,
+                start(3, 110, Some(50)),
+                120,
+                lost(50),
+            ),
+        ] {
+            assert_eq!(
+                member_at_100(first).handle_hello(CommitSeq(commit), second),
+                expected,
+                "{case}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_restart_after_a_loss_is_distrusted() {
+        let mut member = member_at_100(start(1, 10, None));
+        let reverted = start(2, 50, None);
+        assert_ne!(member.handle_hello(CommitSeq(50), reverted), CommitFinding::Complete);
+        assert_eq!(member.handle_hello(CommitSeq(60), reverted), CommitFinding::Complete);
+        let abandoned_image = start(3, 80, None);
         assert_eq!(
-            member.handle_hello(CommitSeq(120), CommitSeq(10)),
-            None,
-            "it has not restarted"
+            member.handle_hello(CommitSeq(80), abandoned_image),
+            CommitFinding::Unprovable
         );
-        assert_eq!(
-            member.handle_hello(CommitSeq(125), CommitSeq(120)),
-            None,
-            "it recovered everything"
-        );
-        assert_eq!(
-            member.handle_hello(CommitSeq(200), CommitSeq(90)),
-            Some(CommitSeq(125)),
-            "it recovered less than it had answered with"
-        );
-        assert_eq!(member.handle_hello(CommitSeq(150), CommitSeq(90)), Some(CommitSeq(200)));
     }
 
     #[test]

@@ -204,11 +204,7 @@ impl Coordinator {
         self.advance(now);
         let mut about = None;
         match event {
-            Event::Connected {
-                device,
-                commit,
-                recovered,
-            } => self.handle_connected(device, commit, recovered),
+            Event::Connected { device, commit, start } => self.handle_connected(device, commit, start),
             Event::Disconnected { device } => self.handle_disconnected(device),
             Event::Response {
                 device,

@@ -19,7 +19,7 @@ use crate::ids::*;
 use crate::keys::Fingerprint;
 use crate::layout::Layout;
 use crate::limits::BLOCK_BYTES;
-use crate::message::{CopySource, Damaged, Holder as Attachment, Message};
+use crate::message::{CopySource, Damaged, DeviceStart, Holder as Attachment, Message};
 use crate::replication::*;
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -421,7 +421,10 @@ impl World {
         let event = Event::Connected {
             device,
             commit: CommitSeq(self.devices[d].commit),
-            recovered: CommitSeq(self.devices[d].recovered),
+            start: DeviceStart {
+                recovered: CommitSeq(self.devices[d].recovered),
+                ..DeviceStart::default()
+            },
         };
         self.tell(h, event);
         let card = || DeviceCard::sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]), device, &[], "device:1");

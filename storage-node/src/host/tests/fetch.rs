@@ -67,10 +67,17 @@ fn answer_of() -> ReadResponse {
     }
 }
 
+fn started_at(commit: u64) -> DeviceStart {
+    DeviceStart {
+        recovered: CommitSeq(commit),
+        ..DeviceStart::default()
+    }
+}
+
 fn their_hello() -> Hello {
     Hello {
         device: OTHER,
-        recovered: CommitSeq(40),
+        start: started_at(40),
         commit: CommitSeq(55),
         ..hello()
     }
@@ -293,7 +300,7 @@ fn unreachable_or_wrong_peer_is_reported_to_holder() {
         (
             FailureKind::NotFetched,
             Hello {
-                recovered: CommitSeq(55),
+                start: started_at(55),
                 ..their_hello()
             },
         ),
@@ -360,7 +367,7 @@ fn fetch_resources_are_bounded_and_idle_connections_close() {
         world.event(HostEvent::PeerConnected { peer });
         world.sent_to(peer).expect("a hello");
         let hello = Hello {
-            recovered: CommitSeq(run),
+            start: started_at(run),
             ..their_hello()
         };
         world.peer_says(peer, Correlation(0), Message::Hello(hello));

@@ -32,7 +32,7 @@ fn hello_gets_the_device_hello_in_response() {
         panic!("no hello came back");
     };
     assert_eq!(
-        (mine.cluster, mine.device, mine.recovered),
+        (mine.cluster, mine.device, mine.start.recovered),
         (CLUSTER, DEVICE, CommitSeq(1))
     );
     assert_eq!(world.host.status().peers, 1);

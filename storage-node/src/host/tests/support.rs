@@ -253,7 +253,7 @@ pub(super) fn hello() -> Hello {
         features: 0,
         cluster: CLUSTER,
         device: DEVICE,
-        recovered: CommitSeq(0),
+        start: Default::default(),
         commit: CommitSeq(0),
         client: ClientId([1; 16]),
         limits: PeerLimits::default(),

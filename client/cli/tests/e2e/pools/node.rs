@@ -86,7 +86,7 @@ impl Hypervisor {
             features: features::NONE,
             cluster: self.identity.cluster(),
             device: self.card.device(),
-            recovered: CommitSeq(0),
+            start: Default::default(),
             commit: CommitSeq(0),
             client: ClientId([1; 16]),
             limits: PeerLimits::default(),

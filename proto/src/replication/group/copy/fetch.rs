@@ -48,7 +48,7 @@ impl Group {
             range: state.range,
             source: self.copy_source(cx, target),
             from: source.card.clone()?,
-            recovered: source.recovered?,
+            recovered: source.start?.recovered,
             commit: source.commit,
             capability: Box::new(cx.grant.capability),
             table: cx.views.number,

@@ -5,7 +5,7 @@
 //! |---:|---:|---|
 //! | 0 | 8 | volume |
 //! | 8 | 4 | generation; with right 4 the layer |
-//! | 12 | 2 | rights: 1 probe, 2 write, 4 read a snapshot, 12 read a snapshot while it is public |
+//! | 12 | 2 | rights: 1 probe, 2 write, 18 write and trusted, 4 read a snapshot, 12 the same while it is public |
 //! | 14 | 2 | weight |
 //! | 16 | 4 | chunks |
 //! | 20 | 4 | floor |
@@ -51,6 +51,9 @@ pub struct Grant {
     /// If set, access to the snapshot is valid only while the snapshot is public, that is, shared with all tenants
     /// (rule N2).
     pub while_public: bool,
+    /// If set, the writer may open the volumes of all tenants. A device then believes it about its whole disk, and not
+    /// only about this volume (rule FD3).
+    pub is_trusted: bool,
     /// Size of the volume in chunks. A device rejects writes beyond it.
     pub chunks: u32,
     /// The volume's guaranteed minimum IOPS on each device, and its relative share of a busy device.
@@ -70,6 +73,7 @@ impl Grant {
             generation,
             rights,
             while_public: false,
+            is_trusted: false,
             chunks: (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32,
             share: Share::default(),
             key,
@@ -98,7 +102,7 @@ impl Grant {
         out.put_u64(self.volume.0);
         let (number, right) = match self.rights {
             Rights::Read => (self.generation.get(), 1),
-            Rights::Write => (self.generation.get(), 2),
+            Rights::Write => (self.generation.get(), if self.is_trusted { 18 } else { 2 }),
             Rights::Snapshot(layer) => (layer.0, if self.while_public { 12 } else { 4 }),
         };
         out.put_u32(number);
@@ -147,7 +151,7 @@ impl Capability {
         let right = reader.u16()?;
         let (generation, rights) = match right {
             1 => (number, Rights::Read),
-            2 => (number, Rights::Write),
+            2 | 18 => (number, Rights::Write),
             4 | 12 => (0, Rights::Snapshot(Layer(number))),
             _ => return Err(DecodeError::Invalid("rights")),
         };
@@ -157,6 +161,7 @@ impl Capability {
             generation: Generation::new(generation).ok_or(DecodeError::Invalid("generation"))?,
             rights,
             while_public: right == 12,
+            is_trusted: right == 18,
             chunks: reader.u32()?,
             share: Share {
                 floor_iops: reader.u32()?,
@@ -184,6 +189,7 @@ mod tests {
             generation: Generation::new(7).unwrap(),
             rights: Rights::Write,
             while_public: false,
+            is_trusted: false,
             chunks: 4,
             share: Share {
                 floor_iops: 5,
@@ -203,6 +209,10 @@ mod tests {
         assert!(granted.is_valid(&roots, cluster));
         assert!(!granted.is_valid(&ClusterKey([9; 32]).root().public().into(), cluster));
         assert!(!granted.is_valid(&roots, ClusterId([9; 16])));
+        let mut promoted = bytes.clone();
+        promoted[12] = 18;
+        let promoted = Capability::decode(&mut Reader::new(&promoted)).unwrap();
+        assert!(promoted.is_trusted && !promoted.is_valid(&roots, cluster));
         for at in 0..CAPABILITY_BYTES {
             let mut changed = bytes.clone();
             changed[at] ^= 3;

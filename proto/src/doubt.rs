@@ -108,6 +108,9 @@ pub enum DoubtUpdate {
     Check(CommitSeq),
     /// The holder has proof that the device has lost commits, or that its watermark must not be trusted.
     LostCommits,
+    /// The device has returned with a lower commit than it had reported to this holder. This is not only about the
+    /// holder's volume, so a device that trusts the holder marks all its replicas, and reports the loss.
+    DeviceReverted,
     /// The replica is equal to the others. The device forgets its doubts, if they are still those with this
     /// [`recorded_at`](Doubts::recorded_at). It commits a batch for that even if it has no doubts, which the admission
     /// of a joining member relies on.
@@ -122,6 +125,7 @@ impl DoubtUpdate {
             DoubtUpdate::Check(commit) => (1, commit.0),
             DoubtUpdate::LostCommits => (2, 0),
             DoubtUpdate::Settle(commit) => (3, commit.0),
+            DoubtUpdate::DeviceReverted => (4, 0),
         };
         out.put_u8(kind);
         out.put_bytes(&[0; 7]);
@@ -137,6 +141,7 @@ impl DoubtUpdate {
             (1, commit) => Ok(DoubtUpdate::Check(CommitSeq(commit))),
             (2, 0) => Ok(DoubtUpdate::LostCommits),
             (3, commit) => Ok(DoubtUpdate::Settle(CommitSeq(commit))),
+            (4, 0) => Ok(DoubtUpdate::DeviceReverted),
             _ => Err(DecodeError::Invalid("update of doubts")),
         }
     }

@@ -273,6 +273,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Responds to a join whose replica exists, once `update` is durable.
     pub(super) fn finish_join(&mut self, request: &Request, group: GroupId, created: bool, update: DoubtUpdate) {
+        if let Some(change) = self.loss_seen_by_holder(request, update) {
+            return self.submit(Some(*request), Task::MarkAll, None, StoreRequest::ChangeDoubts(change));
+        }
         if let Some(change) = self.doubt_change(group, update) {
             let update = DoubtUpdate::Keep;
             let task = Task::Join { group, created, update };

@@ -62,10 +62,24 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Closes all connections once the replicas are marked, so that their holders join again and see the marks.
     pub(super) fn verdict_stored(&mut self, verdict: CommitVerdict, reply: &StoreReply) {
         if verdict.is_new_loss() && matches!(reply, StoreReply::Durable { .. }) {
-            for conn in Vec::from_iter(self.connections.keys().copied()) {
-                self.close(conn, CloseReason::LostCommits);
-            }
+            self.close_after_loss();
         }
+    }
+
+    /// Closes all connections, because all replicas have been marked.
+    pub(super) fn close_after_loss(&mut self) {
+        for conn in Vec::from_iter(self.connections.keys().copied()) {
+            self.close(conn, CloseReason::LostCommits);
+        }
+    }
+
+    /// Returns the change that marks all replicas, if `update` is a trusted holder's report of a loss that is news to
+    /// the device. The node then confirms the loss to the metadata servers, which may not have heard of these commits.
+    pub(super) fn loss_seen_by_holder(&mut self, request: &Request, update: DoubtUpdate) -> Option<DoubtChange> {
+        let check = self.store.commit_check();
+        let is_believed = update == DoubtUpdate::DeviceReverted && self.proof_mut(request)?.is_trusted;
+        let kept = check.unverified_since.unwrap_or(self.store.commit());
+        (is_believed && !check.has_ever_lost).then_some(DoubtChange::MarkAll(kept))
     }
 
     /// Returns the change that a holder's `update` makes to the doubts about the replica of `group`, if any.
@@ -87,7 +101,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 coverage::hit_if(since < known, Mark::HolderMarksReplica);
                 (since < known).then_some(DoubtChange::Mark(group))
             }
-            DoubtUpdate::LostCommits => {
+            DoubtUpdate::LostCommits | DoubtUpdate::DeviceReverted => {
                 coverage::hit(Mark::HolderMarksReplica);
                 Some(DoubtChange::Mark(group))
             }

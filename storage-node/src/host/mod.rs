@@ -117,6 +117,9 @@ enum Task {
     },
     /// Stores the metadata servers' verdict on the device's commits.
     Verdict(CommitVerdict),
+    /// Marks all replicas, because a holder has seen the device lose commits. Its join gets no response: all
+    /// connections are closed.
+    MarkAll,
     Write {
         group: GroupId,
         stable: Version,
@@ -818,7 +821,12 @@ impl Task {
     /// writers, is not answered until this request completes.
     fn changes_the_volume(self) -> bool {
         match self {
-            Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy { .. } => true,
+            Task::Describe
+            | Task::Views(_)
+            | Task::Join { .. }
+            | Task::MarkAll
+            | Task::Write { .. }
+            | Task::Copy { .. } => true,
             Task::Card
             | Task::Revoked
             | Task::Server

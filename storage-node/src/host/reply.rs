@@ -117,6 +117,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 self.finish_join(request, group, created, update);
                 None
             }
+            Task::MarkAll => {
+                self.close_after_loss();
+                None
+            }
             Task::Views(stamp) => Some(self.finish_table_change(request.holder, stamp)),
             Task::Describe => Some(Message::Described(Empty)),
             Task::Write { group, stable } => {

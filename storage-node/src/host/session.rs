@@ -74,6 +74,8 @@ pub(super) struct Proof {
     /// The counter of metadata disaster recoveries at the time the client's access token was issued. A value below the
     /// current one shows that the token comes from metadata servers that have since been replaced.
     pub(super) incarnation: ClusterIncarnation,
+    /// Whether the device believes the client if it reports that the device has lost commits (rule FD3).
+    pub(super) is_trusted: bool,
     /// Fingerprint of the key to which the capability was issued.
     key: Fingerprint,
     /// Whether the client has reported that it has detached the volume.
@@ -156,6 +158,7 @@ impl Connection {
             access,
             chunks: capability.chunks,
             incarnation: capability.incarnation,
+            is_trusted: capability.is_trusted,
             key: capability.key,
             released: false,
         };

@@ -503,6 +503,16 @@ impl State {
         }
     }
 
+    /// Whether the holder of `volume` may attach the volumes of all tenants. Any other holder could harm those of others
+    /// if devices believed its report that they have lost commits (rule FD3).
+    pub fn has_trusted_holder(&self, volume: &crate::state::model::Volume) -> bool {
+        volume.holder.as_ref().is_some_and(|holder| {
+            // A caller without a principal has the cluster key.
+            let profile = self.principals.get(&holder.principal).map(|it| &it.profile);
+            profile.is_none_or(|it| it.tenants.is_empty() && it.roles.has(Role::Hypervisor))
+        })
+    }
+
     /// Checks that `caller` may execute `command`. Does not check whether a node was really assigned to repair the
     /// volume: such assignments are not in the replicated state, so the leader checks them before it proposes the
     /// command.

@@ -34,6 +34,7 @@ struct SeenCommit {
     commit: CommitSeq,
     start: Option<DeviceStart>,
     has_lost_before: bool,
+    has_unreported_loss: bool,
     is_connected: bool,
     /// True if the device has lost commits, and has not marked all of the volume's replicas yet.
     has_unrecorded_loss: bool,
@@ -153,6 +154,8 @@ pub(crate) struct Member {
     pub(crate) start: Option<DeviceStart>,
     /// True if this client has seen the device lose commits. It has then used some numbers twice (rule FD2).
     has_lost_before: bool,
+    /// True if the device has yet to respond to a `Join` that tells it of that loss (rule FD3).
+    pub(crate) has_unreported_loss: bool,
     /// True if the connection of the previous attachment may still be open. Its `Hello` is then reported again, and is
     /// older than `commit`.
     may_repeat_hello: bool,
@@ -201,6 +204,7 @@ impl Member {
             commit: CommitSeq(0),
             start: None,
             has_lost_before: false,
+            has_unreported_loss: false,
             may_repeat_hello: false,
             grant_until: Time::ZERO,
             card: None,
@@ -244,7 +248,7 @@ impl Member {
             self.commit = commit.max(expected);
             return CommitFinding::Complete;
         };
-        (self.commit, self.has_lost_before) = (commit, true);
+        (self.commit, self.has_lost_before, self.has_unreported_loss) = (commit, true, true);
         finding
     }
 
@@ -491,6 +495,7 @@ impl Coordinator {
                 commit: member.commit,
                 start: member.start,
                 has_lost_before: member.has_lost_before,
+                has_unreported_loss: member.has_unreported_loss,
                 is_connected: member.connected,
                 has_unrecorded_loss: replicas.any(|(group, slot)| self.groups[group].has_unrecorded_loss(slot)),
             }
@@ -507,7 +512,7 @@ impl Coordinator {
             };
             let member = &mut self.cx.members[m];
             (member.commit, member.start, member.has_lost_before) = (it.commit, it.start, it.has_lost_before);
-            member.may_repeat_hello = it.is_connected;
+            (member.may_repeat_hello, member.has_unreported_loss) = (it.is_connected, it.has_unreported_loss);
             if it.has_unrecorded_loss {
                 self.handle_lost_commits(m);
             }

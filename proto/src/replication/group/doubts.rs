@@ -90,9 +90,10 @@ impl ReplicaDoubts {
         self.needs_mark || self.settlement == Settlement::Due
     }
 
-    /// Returns the update for a `Join` that is about to be sent.
-    pub(super) fn next_update(&mut self) -> DoubtUpdate {
+    /// Returns the update for a `Join` that is about to be sent. `has_unreported_loss` is that of the device.
+    pub(super) fn next_update(&mut self, has_unreported_loss: bool) -> DoubtUpdate {
         self.sent = match (self.needs_mark, self.settlement) {
+            _ if has_unreported_loss => DoubtUpdate::DeviceReverted,
             (true, _) => DoubtUpdate::LostCommits,
             (false, Settlement::Due) => DoubtUpdate::Settle(self.reported.recorded_at),
             (false, _) => self.known_commit.map_or(DoubtUpdate::Keep, DoubtUpdate::Check),
@@ -104,7 +105,7 @@ impl ReplicaDoubts {
     fn take_response(&mut self, doubts: &Doubts) -> bool {
         self.known_commit = None;
         match std::mem::take(&mut self.sent) {
-            DoubtUpdate::LostCommits => self.needs_mark = false,
+            DoubtUpdate::LostCommits | DoubtUpdate::DeviceReverted => self.needs_mark = false,
             // A device that keeps its doubts all the same must not get the request for ever.
             DoubtUpdate::Settle(_) if self.settlement == Settlement::Due => self.settlement = Settlement::Done,
             DoubtUpdate::Keep | DoubtUpdate::Check(_) | DoubtUpdate::Settle(_) => {}
@@ -157,7 +158,11 @@ impl Group {
     /// Handles the doubts in a member's response to `Join`. Must run before the member counts for any read or quorum.
     pub(super) fn handle_doubts(&mut self, cx: &mut Context, slot: Slot, doubts: &Doubts) {
         let is_only_member = self.phase.is_serving() && self.in_sync == SlotMask::one(slot);
-        let own = &mut self.replicas[slot].doubts;
+        let replica = &mut self.replicas[slot];
+        let own = &mut replica.doubts;
+        if own.sent == DoubtUpdate::DeviceReverted {
+            cx.members[replica.member].has_unreported_loss = false;
+        }
         // The only member's earlier doubts must not count twice, or a power cut would need an operator (rule FD12):
         //
         // 1. A power cut tears `w`. The holder sends `w` again, and acknowledges it.

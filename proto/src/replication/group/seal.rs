@@ -47,13 +47,14 @@ impl Group {
         if self.must_be_searched_first(cx, slot) {
             return cx.arm_member(replica.member);
         }
+        let has_unreported_loss = cx.members[replica.member].has_unreported_loss;
         self.informing.insert(slot);
         let join = Message::Join(Join {
             holder: cx.holder,
             group: self.index,
             role,
             config: Box::new(self.config.clone()),
-            doubts: self.replicas[slot].doubts.next_update(),
+            doubts: self.replicas[slot].doubts.next_update(has_unreported_loss),
         });
         self.send(cx, SlotMask::one(slot), Class::Guest, join, GroupQuery::Join);
     }

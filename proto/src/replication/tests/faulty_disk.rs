@@ -162,6 +162,25 @@ fn holder_that_sees_lost_commits_records_them_for_later_holders() {
 }
 
 #[test]
+fn holder_tells_a_device_of_its_lost_commits_even_after_its_ejection() {
+    for is_ejected in [false, true] {
+        let mut world = written(Planted::Nothing);
+        let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+        write(&mut world, 0, BLOCK, 1);
+        while world.deliver_any() {}
+        match is_ejected {
+            true => eject(&mut world, A),
+            false => world.crash(A),
+        }
+        (world.devices[A].blocks, world.devices[A].commit) = image;
+        come_back(&mut world, 0, A);
+        world.run_until("told", |world| world.devices[A].is_revert_reported);
+        check_healed(&mut world, 0);
+        assert!(!world.devices[B].is_revert_reported);
+    }
+}
+
+#[test]
 fn renewed_attachment_detects_loss_of_commits_seen_by_the_previous_attachment() {
     for is_loss_seen in [false, true] {
         let mut world = written(Planted::Nothing);

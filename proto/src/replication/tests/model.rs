@@ -48,6 +48,8 @@ pub(super) struct Device {
     pub(super) stables: BTreeMap<GroupIndex, Version>,
     grant_until: Time,
     pub(super) doubts: BTreeMap<GroupIndex, Doubts>,
+    /// A holder has told the device that it has lost commits.
+    pub(super) is_revert_reported: bool,
     /// The last commit if it was a write of data, with the content that it replaced.
     last_write: Option<(u64, Write, Vec<Option<Held>>)>,
 }
@@ -80,6 +82,7 @@ impl Device {
             stables: BTreeMap::new(),
             grant_until: Time::ZERO,
             doubts: BTreeMap::new(),
+            is_revert_reported: false,
             last_write: None,
         }
     }
@@ -139,6 +142,10 @@ impl Device {
         match join.doubts {
             DoubtUpdate::Check(commit) if commit.0 <= self.recovered => {}
             DoubtUpdate::Check(_) | DoubtUpdate::LostCommits => self.add_doubts(join.group).has_lost_commits = true,
+            DoubtUpdate::DeviceReverted => {
+                self.is_revert_reported = true;
+                self.add_doubts(join.group).has_lost_commits = true;
+            }
             DoubtUpdate::Settle(commit) if commit == known.recorded_at => {
                 self.doubts.remove(&join.group);
                 self.commit += 1;

@@ -133,6 +133,38 @@ fn loss_is_confirmed_only_after_replicas_are_marked_and_clients_disconnected() {
     assert!(!status.needs_check() && status.reported_commit() == status.commit);
 }
 
+#[test]
+fn loss_seen_by_a_holder_is_reported_only_if_the_holder_is_trusted() {
+    for is_trusted in [false, true] {
+        let mut world = unverified();
+        judge(&mut world, false);
+        world.store_ends();
+        let conn = world.take(1);
+        let grant = Grant {
+            is_trusted,
+            ..*capability(1)
+        };
+        world.send(conn, seal_with(grant.sign(&KEY.root(), CLUSTER)));
+        world.store_ends();
+        assert!(matches!(world.answer(conn), Some((Message::Sealed(_), _))));
+        let doubts = DoubtUpdate::DeviceReverted;
+        world.send(conn, Message::Join(Join { doubts, ..join_of(1) }));
+        world.store_ends();
+        let status = world.host.status();
+        assert!(world.host.store.doubts.get(GROUP).unwrap().has_lost_commits);
+        assert_eq!(status.needs_check() && status.check.has_unreported_loss, is_trusted);
+        assert_eq!(world.closed.contains_key(&conn), is_trusted);
+        if is_trusted {
+            // The holder repeats its report, and must get a response this time.
+            let conn = world.take(1);
+            world.send(conn, seal_with(grant.sign(&KEY.root(), CLUSTER)));
+            world.store_ends();
+            world.answer(conn);
+            assert!(join_with(&mut world, conn, doubts).has_lost_commits);
+        }
+    }
+}
+
 fn add_doubt(world: &mut World, block: u32, version: Version) {
     let writes = [Doubt {
         range: range(block, 1),

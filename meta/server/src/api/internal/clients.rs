@@ -72,6 +72,7 @@ pub(crate) fn grant(
         generation: volume.generation,
         rights,
         while_public: false,
+        is_trusted: rights == Rights::Write && cluster.state.has_trusted_holder(volume),
         chunks: u32::try_from(chunks).expect("the size of volumes is bounded"),
         share: volume.qos.effective().share,
         key,

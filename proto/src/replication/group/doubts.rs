@@ -1,6 +1,7 @@
 //! Members that may have lost acknowledged writes (rules FD3, FD4, FD9, FD12, FD14 and FD15): what the holder knows of
 //! their doubts, which members it compares, and when it tells a device that its doubts are settled.
 
+use super::change::Step;
 use super::listing::Segment;
 use super::{Group, Replica, Role, Slot, SlotMask};
 use crate::block::{BlockState, Content};
@@ -29,7 +30,7 @@ pub(super) struct ReplicaDoubts {
     pub(super) is_reverted: bool,
     /// True if this joining replica has acknowledged writes that the group has lost. It gets no copies (rule FD9).
     pub(super) is_newer: bool,
-    /// The writes in doubt that this holder has acknowledged, and that no other in-sync member can have (rule FD12).
+    /// The writes in doubt that may have been acknowledged. They are lost if this is the only member (rule FD12).
     lost_writes: Vec<Doubt>,
 }
 
@@ -192,7 +193,9 @@ impl Group {
             // Doubts that have come back must be settled again, which happens when the member is logged as caught up.
             self.log_behind(cx, slot);
         }
-        if self.replicas[slot].role == Role::Joining && !self.replicas[slot].doubts.is_newer {
+        let replica = &self.replicas[slot];
+        // A member whose admission is proposed has committed a batch since its last copy (rule FD1).
+        if replica.role == Role::Joining && !replica.doubts.is_newer && self.proposed_with(slot).is_none() {
             // The lost write may have replaced a discarded one, which only a comparison finds (rule 21).
             self.replicas[slot].distrust();
         }
@@ -220,21 +223,38 @@ impl Group {
             return;
         };
         let others = self.in_sync.minus(SlotMask::one(slot));
+        let remaining = self.proposed_with(slot).map_or(others, |proposed| others.and(proposed));
         let lacks = match is_open {
             // A power cut may tear a write on all members. The last one still counts as having the earlier content.
-            true => others.iter().any(|other| self.replicas[other].holds(view, doubt.range)),
+            true => remaining
+                .iter()
+                .any(|other| self.replicas[other].holds(view, doubt.range)),
             // A copy to the only member came from the origin of a clone, and nobody could repair it.
             false => is_own || !others.is_empty(),
         };
         if lacks && self.phase.is_serving() && !cx.has_bug(Planted::DoubtIgnored) {
             coverage::hit(Mark::DoubtInServedGroup);
             self.mark_dirty(slot, view, doubt.range);
-            if others.is_empty() {
-                self.replicas[slot].doubts.lost_writes.push(*doubt);
+            // A pending change may make this the only member, although there are others now.
+            let lost_writes = &mut self.replicas[slot].doubts.lost_writes;
+            if !is_open && !lost_writes.contains(doubt) {
+                lost_writes.push(*doubt);
             }
         }
         // The doubts are settled when the member is logged as caught up.
         self.log_behind(cx, slot);
+    }
+
+    /// Returns the new in-sync set, if a served group has proposed the admission of the joining member in `slot`.
+    fn proposed_with(&self, slot: Slot) -> Option<SlotMask> {
+        let change = self
+            .change
+            .filter(|change| change.step != Step::Planned && self.phase.is_serving())?;
+        change
+            .in_sync
+            .minus(self.in_sync)
+            .contains(slot)
+            .then_some(change.in_sync)
     }
 
     /// Records that a member is equal to the others, and has its device forget its doubts.

@@ -808,15 +808,61 @@ fn no_ejection_while_a_member_lacks_a_write_that_an_in_flight_write_overwrites()
     assert!(world.is_idle(0));
 }
 
-/// Cuts the power of a while it stores a write of `block`, and starts it again.
-fn tear_write(world: &mut World, block: u32) {
+/// Cuts the power of `d` while it stores a write of `block`, and starts it again.
+fn tear_write(world: &mut World, d: usize, block: u32) {
     assert!(world.submit(0, range(block, 1), true));
-    let [Message::Write(write)] = world.catch(0, [A], |message| matches!(message, Message::Write(_))) else {
+    let [Message::Write(write)] = world.catch(0, [d], |message| matches!(message, Message::Write(_))) else {
         unreachable!("only writes are caught")
     };
-    world.devices[A].doubt(&write);
-    world.crash(A);
-    come_back(world, 0, A);
+    world.devices[d].doubt(&write);
+    world.crash(d);
+    come_back(world, 0, d);
+}
+
+/// The only replica moves from a to b, and meta goes down while the admission of b is proposed.
+fn admission_of_only_replica_in_flight() -> World {
+    let mut world = single_replica();
+    world.meta.copies = 1;
+    world.move_copy(A, B);
+    run_for(&mut world, Duration::from_millis(1));
+    world.connect(0, B);
+    world.run_until("proposed", |world| world.proposes_admission(0, B));
+    world.meta.down = true;
+    world
+}
+
+fn finish_admission(world: &mut World) {
+    run_for(world, Duration::from_millis(100));
+    world.meta.down = false;
+    world.run_until("admitted", |world| {
+        world.meta.configs[0].in_sync == [world.devices[B].id]
+    });
+}
+
+#[test]
+fn write_torn_during_the_admission_of_a_moved_only_replica_needs_no_operator() {
+    let mut world = admission_of_only_replica_in_flight();
+    tear_write(&mut world, B, BLOCK);
+    finish_admission(&mut world);
+    assert!(read_ends(&mut world, 0, 2) && read_ends(&mut world, 0, BLOCK));
+    assert_eq!(world.wait(0), None);
+    world.history.check().unwrap();
+}
+
+#[test]
+fn acknowledged_write_lost_during_the_admission_of_a_moved_only_replica_is_reported() {
+    let mut world = admission_of_only_replica_in_flight();
+    write(&mut world, 0, BLOCK, 1);
+    world.crash(B);
+    world.devices[B].corrupt_last_write();
+    // The model's meta asserts that each acknowledged write is on an in-sync member.
+    world.acked.clear();
+    come_back(&mut world, 0, B);
+    finish_admission(&mut world);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    let wait = world.run_until_wait(0);
+    assert!(wait.is_loss_of_only_member(), "{wait:?}");
+    assert_eq!(wait.awaited, [world.devices[B].id]);
 }
 
 #[test]
@@ -825,14 +871,14 @@ fn torn_writes_on_the_only_member_need_no_operator_even_if_resolution_is_lost() 
         |message: &Message| matches!(message, Message::Join(join) if matches!(join.doubts, DoubtUpdate::Settle(_)));
     for is_settlement_lost in [false, true] {
         let mut world = single_replica();
-        tear_write(&mut world, BLOCK);
+        tear_write(&mut world, A, BLOCK);
         if is_settlement_lost {
             let _lost = world.catch(0, [A], is_settlement);
         }
         world.run_until("written", |world| world.is_idle(0));
         while world.deliver_any() {}
         assert_eq!(world.devices[A].doubts.is_empty(), !is_settlement_lost);
-        tear_write(&mut world, 5);
+        tear_write(&mut world, A, 5);
         assert!(read_ends(&mut world, 0, BLOCK), "{is_settlement_lost}");
         assert_eq!((world.wait(0), world.renewals), (None, 0));
         assert!(world.devices[A].doubts.is_empty());

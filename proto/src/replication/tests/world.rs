@@ -214,6 +214,12 @@ impl World {
         self.tell(h, Event::WaitEnded { group, number });
     }
 
+    /// Whether the holder is about to ask meta to admit the device `d` to the first group.
+    pub(super) fn proposes_admission(&self, h: usize, d: usize) -> bool {
+        let admits = |it: &ConfigChange| it.group == GroupIndex(0) && it.in_sync.contains(&self.devices[d].id);
+        matches!(&self.holders[h].ask, Some(MetaQuery::Change(changes)) if changes.iter().any(admits))
+    }
+
     pub(super) fn is_fenced(&self, h: usize) -> bool {
         self.holders[h].coordinator.is_fenced()
     }

@@ -61,6 +61,10 @@ planted! {
     NewerReplicaOverwritten = ("newer-replica-overwritten", "coordinator"),
     /// Planted bug: a probe counts a response that is in doubt (rule FD10).
     ProbeIgnoresDoubt = ("probe-ignores-doubt", "client"),
+    /// Planted bug: a holder trusts a member that lacks a write below another member's watermark (rule FD14).
+    WatermarkGapIgnored = ("watermark-gap-ignored", "coordinator"),
+    /// Planted bug: a holder goes on although a member has writes that it has forgotten (rule FD15).
+    ForgottenWritesIgnored = ("forgotten-writes-ignored", "coordinator"),
     /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.

@@ -85,6 +85,8 @@ const HIDDEN: &[Planted] = &[
     Planted::JoinerToldStable,
     Planted::NewerReplicaOverwritten,
     Planted::ProbeIgnoresDoubt,
+    Planted::WatermarkGapIgnored,
+    Planted::ForgottenWritesIgnored,
     Planted::MoveUnchecked,
     Planted::HomeInUse,
     Planted::MapPageLeavesEarly,

@@ -356,7 +356,8 @@ impl Group {
         let is_own_above =
             |theirs: Version, ours: Version| theirs.generation() == cx.holder.generation && theirs > ours;
         // New writes may have used up the forgotten numbers before the member responds. They can't raise the watermark.
-        is_own_above(joined.newest, self.last_version(cx)) || is_own_above(joined.stable, self.stable)
+        let is_ahead = is_own_above(joined.newest, self.last_version(cx)) || is_own_above(joined.stable, self.stable);
+        is_ahead && !cx.has_bug(Planted::ForgottenWritesIgnored)
     }
 
     /// Returns true if the group may have undone the write `version` on purpose, so that its absence proves nothing.
@@ -385,6 +386,7 @@ impl Group {
                 && state.version.generation() < cx.holder.generation
                 && !replica.doubts.is_reverted
                 && !self.may_have_given_up(cx, state.version)
+                && !cx.has_bug(Planted::WatermarkGapIgnored)
         };
         let Some(proven) = listed().filter(is_proof).map(|(_, state)| state.version).max() else {
             return SlotMask::NONE;

@@ -741,9 +741,9 @@ fn only_member_whose_replica_is_gone_waits_for_an_operator() {
     assert!(wait.is_loss_of_only_member() && wait.writes.is_empty(), "{wait:?}");
 }
 
-#[test]
-fn watermark_of_another_member_reveals_lost_commits() {
-    let mut world = written(Planted::Nothing);
+/// a loses writes of which only c's watermark knows, and one that only b has too. b is down at the next attach.
+fn reverted_below_a_watermark(planted: Planted) -> (World, usize) {
+    let mut world = written(planted);
     let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
     // The second write tells all members that the first one is stable.
     for block in [6, 7] {
@@ -752,23 +752,40 @@ fn watermark_of_another_member_reveals_lost_commits() {
     }
     world.disconnect(0, C);
     write(&mut world, 0, BLOCK, 1);
-    let newest = value(&world, B);
     world.abandon(0);
     [A, B].into_iter().for_each(|d| world.crash(d));
     (world.devices[A].blocks, world.devices[A].commit) = image;
     world.restart(A);
     let h = attach(&mut world);
+    (world, h)
+}
+
+#[test]
+fn watermark_of_another_member_reveals_lost_commits() {
+    let (mut world, h) = reverted_below_a_watermark(Planted::Nothing);
+    let newest = value(&world, B);
     assert!(!read_ends(&mut world, h, BLOCK));
     assert_eq!(world.run_until_wait(h).lost_commits, [world.devices[A].id]);
     come_back(&mut world, h, B);
     check_healed(&mut world, h);
     assert_eq!(value(&world, A), newest);
+
+    let (mut world, h) = reverted_below_a_watermark(Planted::WatermarkGapIgnored);
+    // The history is to find the stale read, before the model's meta finds the lost write.
+    world.acked.clear();
+    assert_eq!(read_ends(&mut world, h, BLOCK), BUILT_IN);
+    assert_eq!(world.history.check().is_err(), BUILT_IN);
 }
 
 #[test]
 fn holder_stops_if_a_member_has_writes_that_it_has_forgotten() {
-    for (newest, stable, is_fenced) in [(0, 0, false), (1, 0, true), (0, 1, true)] {
-        let mut world = written(Planted::Nothing);
+    for (planted, newest, stable, is_fenced) in [
+        (Planted::Nothing, 0, 0, false),
+        (Planted::Nothing, 1, 0, true),
+        (Planted::Nothing, 0, 1, true),
+        (Planted::ForgottenWritesIgnored, 1, 0, !BUILT_IN),
+    ] {
+        let mut world = written(planted);
         let last = world.devices[B]
             .blocks
             .values()

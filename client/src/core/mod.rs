@@ -554,9 +554,12 @@ impl ClientCore {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.is_memory_reverted |= matches!(notice, Notice::MemoryReverted { .. });
         // A new attachment would repeat the open writes, which may have been overwritten since they were acknowledged.
-        let may_repeat = fenced && !std::mem::take(&mut volume.is_memory_reverted);
-        self.actions.push_back(Action::Notice { volume: handle, notice });
-        if may_repeat && self.attach_again_for_device(handle) {
+        let has_fenced_itself = fenced && std::mem::take(&mut volume.is_memory_reverted);
+        // That notice would name a newer attachment, and there is none.
+        if !has_fenced_itself {
+            self.actions.push_back(Action::Notice { volume: handle, notice });
+        }
+        if fenced && !has_fenced_itself && self.attach_again_for_device(handle) {
             return;
         }
         let has_guests = fenced && self.notify_gate(handle, Gate::detached);

@@ -51,6 +51,8 @@ struct Node {
     unsealed: bool,
     /// It may have lost a newer write of each block.
     is_in_doubt: bool,
+    /// The newest version that it reports when it is joined.
+    newest: Version,
     /// The name of a message that it refuses as outdated.
     refuses: &'static str,
 }
@@ -471,7 +473,7 @@ impl Node {
                 group: join.group,
                 created: std::mem::take(&mut self.dropped),
                 stable: Version::ZERO,
-                newest: Version::ZERO,
+                newest: self.newest,
                 doubts: Default::default(),
             }),
             Message::Read(_) if self.unsealed => Message::Failed(Failed::new(FailureKind::NotSealed, "seal it first")),

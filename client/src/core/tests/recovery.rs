@@ -389,3 +389,58 @@ fn new_guest_on_an_attached_volume_writes_only_after_devices_record_its_name() {
     bench.pass(A_WHILE);
     assert!(bench.has_done(2));
 }
+
+#[test]
+fn block_device_does_not_repeat_open_writes_after_its_memory_was_reverted() {
+    let mut bench = Bench::new();
+    let (session, turn) = (SessionId(1), GuestTurn(1));
+    let arrival = Arrival {
+        guest: Guest {
+            name: GuestName::of_id("pod"),
+            ..Guest::default()
+        },
+        mode: ClaimMode::Device(crate::fencing::api::PlugPolicy::New),
+        turn: GuestTurn::default(),
+        is_marked: false,
+        rings: None,
+        terms: Default::default(),
+    };
+    bench.tell(Event::Plugged(V, session, Box::new(arrival)));
+    let ruling = Ruling {
+        verdict: Verdict::Granted,
+        turn,
+        held: None,
+        is_shared: false,
+        is_vacant: true,
+    };
+    bench.tell(Event::Guest(description().id, Box::new(GuestEvent::Ruling(Ok(ruling)))));
+    let write = |bench: &mut Bench, op: u64| {
+        let request = VolumeOp::Write {
+            offset: 0,
+            data: vec![op as u8; BLOCK_BYTES].into(),
+        };
+        bench.tell(Event::Request {
+            volume: V,
+            session,
+            op: OpId(op),
+            request,
+            is_probe: false,
+        });
+    };
+    write(&mut bench, 1);
+    bench.pass(A_WHILE);
+    assert!(bench.has_done(1), "{:?}", bench.words);
+
+    // The write is open in the snapshot of the host's memory. The devices have gone on since.
+    bench.nodes.values_mut().for_each(|node| node.mute = true);
+    write(&mut bench, 2);
+    let later = Version::new(Generation::new(bench.generation).unwrap(), Seq::new(100).unwrap());
+    for node in bench.nodes.values_mut() {
+        (node.mute, node.newest) = (false, later);
+    }
+    (1..=3).for_each(|number| bench.lose(device(number)));
+    bench.pass(A_WHILE);
+    assert!(matches!(bench.replies[&OpId(2)], Err(VolumeError::Fenced)));
+    let has_logged = |text: &str| bench.words.iter().any(|line| line.contains(text));
+    assert!(has_logged("snapshot with memory") && !has_logged("newer attachment"));
+}

@@ -38,7 +38,8 @@ impl Observations {
         // A verification never ends if a block is lost for good, and the comparison has then covered that damage.
         let is_verified = self.verifications.unverified_only_replica(state, id).is_none()
             || self.is_damage_reported(state, id, device);
-        has_config && is_verified && self.late.get(&(id, *device)) == Some(&false)
+        let is_compared = is_verified && !have_all_lost_writes(state, id);
+        has_config && is_compared && self.late.get(&(id, *device)) == Some(&false)
     }
 
     /// Keeps the replica that `device` has just handed over to the only member of group `id`. A drain would otherwise
@@ -83,6 +84,7 @@ impl Observations {
         self.is_damage_reported(state, id, device)
             || members.any(is_unreported)
             || self.verifications.unverified_only_replica(state, id).is_some()
+            || have_all_lost_writes(state, id)
     }
 
     /// Whether a node has reported the group's volume as damaged, or has sent a list of damaged volumes that may be
@@ -135,6 +137,14 @@ impl Observations {
         late.retain(|key, waits| *waits || (self.is_served(&key.1, now) && !self.paths.overdue.contains(key)));
         self.late = late;
     }
+}
+
+/// Whether the disks of all members of group `id` have lost writes. No read finds such a loss, because it leaves no
+/// damage.
+fn have_all_lost_writes(state: &State, id: GroupId) -> bool {
+    let has_lost_writes = |device| state.devices().get(device).is_some_and(|it| it.lost_writes);
+    let group = state.groups().get(&id);
+    group.is_some_and(|group| group.in_sync.iter().all(has_lost_writes))
 }
 
 /// Returns moves that put a returned replica back into its group in place of a member, so that lost blocks can be

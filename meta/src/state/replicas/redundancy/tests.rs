@@ -385,9 +385,8 @@ fn replica_reduction_proceeds_only_when_every_device_reports_its_replica_intact(
     assert!(volume(&rig.fixture).replica_policy().needs_confirmation);
 }
 
-#[test]
-fn moved_only_replica_is_verified_before_the_former_one_is_dropped() {
-    let mut rig = Rig::new(3);
+/// Moves the only replica of a volume. Returns the former device, and the number of the new one.
+fn move_only_replica(rig: &mut Rig) -> (DeviceId, u8) {
     rig.apply(create_with(1));
     rig.apply(attach("v", 1, false));
     rig.pass(2);
@@ -398,17 +397,48 @@ fn moved_only_replica_is_verified_before_the_former_one_is_dropped() {
     rig.pass(1);
     configure(&mut rig.fixture, &[device(number)], &[]);
     rig.pass(2);
-    let is_kept = |rig: &Rig| rig.leader.observations().kept_for_lost_blocks(rig.state()).eq([&from]);
-    assert!(rig.state().may_drop_replica(id, &from, before.epoch) && is_kept(&rig));
+    assert!(rig.state().may_drop_replica(id, &from, before.epoch) && is_kept(rig, from));
+    (from, number)
+}
+
+fn is_kept(rig: &Rig, device: DeviceId) -> bool {
+    rig.leader
+        .observations()
+        .kept_for_lost_blocks(rig.state())
+        .eq([&device])
+}
+
+fn report_intact(rig: &mut Rig, number: u8, intact: bool) {
+    let progress = VerificationProgress {
+        intact,
+        ..Default::default()
+    };
+    report_verification(rig, number, progress);
+    rig.pass(3);
+}
+
+#[test]
+fn moved_only_replica_is_verified_before_the_former_one_is_dropped() {
+    let mut rig = Rig::new(3);
+    let (from, number) = move_only_replica(&mut rig);
     for intact in [false, true] {
-        let progress = VerificationProgress {
-            intact,
-            ..Default::default()
-        };
-        report_verification(&mut rig, number, progress);
-        rig.pass(3);
-        assert_eq!(is_kept(&rig), !intact);
+        report_intact(&mut rig, number, intact);
+        assert_eq!(is_kept(&rig, from), !intact);
     }
+}
+
+#[test]
+fn former_only_replica_is_kept_if_the_new_device_has_lost_writes() {
+    let mut rig = Rig::new(3);
+    let (from, number) = move_only_replica(&mut rig);
+    rig.disk(number).commit_seq += 100;
+    rig.pass(2);
+    rig.disk(number).commit_seq -= 50;
+    rig.start_node(number);
+    assert!(rig.state().devices()[&device(number)].lost_writes);
+    rig.pass(2);
+    report_intact(&mut rig, number, true);
+    assert!(is_kept(&rig, from));
 }
 
 #[test]

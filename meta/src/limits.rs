@@ -5,8 +5,12 @@ use std::time::Duration;
 pub use cairn_api::limits::*;
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX, REPLICAS_MAX};
 
+/// The share of `VERIFICATIONS_MAX` for volumes that are to get fewer replicas. The rest is left for moved only replicas,
+/// for which a drain waits.
+pub const LOWERING_VERIFICATIONS_MAX: usize = VERIFICATIONS_MAX / 4 * 3;
+
 const _: () = assert!(
-    VERIFICATIONS_MAX >= GROUPS_PER_VOLUME_MAX as usize * MEMBERS_MAX,
+    LOWERING_VERIFICATIONS_MAX >= GROUPS_PER_VOLUME_MAX as usize * MEMBERS_MAX,
     "all replicas of a volume are verified together"
 );
 

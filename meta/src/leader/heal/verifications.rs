@@ -12,7 +12,7 @@ use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, Revision, VolumeId};
 use cairn_proto::time::Time;
 
 use super::observations::Observations;
-use crate::limits::{VERIFICATIONS_MAX, VERIFIED_KEPT_MS};
+use crate::limits::{LOWERING_VERIFICATIONS_MAX, VERIFICATIONS_MAX, VERIFIED_KEPT_MS};
 use crate::state::State;
 use crate::state::command::{Command, FinishVerification};
 use crate::state::nodes::space::percent;
@@ -57,7 +57,7 @@ impl Verifications {
             let Some(revision) = state.volumes()[&id].verification() else {
                 continue;
             };
-            if tasks.len() + in_sync_replicas(state, id).count() > VERIFICATIONS_MAX {
+            if tasks.len() + in_sync_replicas(state, id).count() > LOWERING_VERIFICATIONS_MAX {
                 break;
             }
             for replica in in_sync_replicas(state, id) {

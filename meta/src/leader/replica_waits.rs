@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use cairn_api::admin::{AdoptVolumeRequest, ReplicaWait, ReplicaWaitCause, ReplicaWaitId, VolumeRange};
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX};
-use cairn_proto::replication::WaitCause;
+use cairn_proto::replication::{GroupWait, WaitCause};
+use cairn_proto::time::Time;
 
 use crate::convert::{generation, group_index, invalid};
 use crate::leader::ClusterView;
-use crate::leader::heal::HealSettings;
 use crate::leader::heal::replica_waits::ReportedWait;
+use crate::leader::heal::{HealSettings, Observations};
 use crate::state::command::{AcceptLoss, VolumeRef};
 use crate::state::replicas::waits::{AffectedRanges, WaitEnding, byte_ranges, changed_waits, groups_of};
 use crate::state::{Refusal, State};
@@ -54,12 +55,20 @@ fn device_list(state: &State, devices: &[DeviceId]) -> String {
     Vec::from_iter(devices.iter().map(|device| state.describe_device(device))).join(" and ")
 }
 
-fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> ReplicaWait {
-    let (state, wait, group) = (cluster.state, &reported.wait, id.index);
+/// The parts of the messages about a wait.
+pub(super) struct WaitText {
+    /// What the group does. Its subject is left out.
+    pub(super) finding: String,
+    pub(super) remedy: String,
+    /// The effect of ending the wait without the awaited devices.
+    at_stake: String,
+}
+
+/// Puts `wait` of group `id` into words.
+pub(super) fn text_of(state: &State, view: &Observations, now: Time, id: GroupId, wait: &GroupWait) -> WaitText {
     let volume = state.volumes()[&id.volume].display_name();
     let awaited = device_list(state, &wait.awaited);
-    let block_ranges = || wait.writes.iter().map(|write| write.range);
-    let ranges = AffectedRanges::new(block_ranges(), wait.blocks);
+    let ranges = AffectedRanges::new(wait.writes.iter().map(|write| write.range), wait.blocks);
     let (finding, at_stake) = match wait.cause {
         WaitCause::DamagedBlocks => (
             format!("waits for {awaited}, which may have the only good copy of {ranges}"),
@@ -86,7 +95,7 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
         ),
     };
     let accept = format!("`cairn volume adopt {volume} --accept-loss`");
-    let is_up = |device| cluster.leader.observations().is_served(device, cluster.now);
+    let is_up = |device| view.is_served(device, now);
     let is_in_sync = |device| state.groups()[&id].in_sync.contains(device);
     let has_own_export = state.runs_own_exports(&state.volumes()[&id.volume].tenant);
     let remedy = match wait.cause {
@@ -111,6 +120,19 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
             format!("Check the guest's data, and copy that disk if you need it. Then run {accept}")
         }
     };
+    WaitText {
+        finding,
+        remedy,
+        at_stake,
+    }
+}
+
+fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> ReplicaWait {
+    let (state, wait, group) = (cluster.state, &reported.wait, id.index);
+    let volume = state.volumes()[&id.volume].display_name();
+    let text = text_of(state, cluster.leader.observations(), cluster.now, id, wait);
+    let block_ranges = || wait.writes.iter().map(|write| write.range);
+    let ranges = AffectedRanges::new(block_ranges(), wait.blocks);
     let uuids = |devices: &[DeviceId]| devices.iter().map(|device| device.uuid.to_string()).collect();
     let to_range = |(offset_bytes, length_bytes)| VolumeRange {
         offset_bytes,
@@ -129,9 +151,9 @@ fn describe(cluster: &ClusterView<'_>, id: GroupId, reported: &ReportedWait) -> 
         ranges: byte_ranges(block_ranges()).into_iter().map(to_range).collect(),
         affected_bytes: ranges.bytes,
         waited_ms: u64::try_from(reported.waited(cluster.now).as_millis()).unwrap_or(u64::MAX),
-        message: format!("group {group} of volume `{volume}` {finding}"),
-        remedy,
-        at_stake: format!("group {group}: {at_stake}"),
+        message: format!("group {group} of volume `{volume}` {}", text.finding),
+        remedy: text.remedy,
+        at_stake: format!("group {group}: {}", text.at_stake),
     }
 }
 

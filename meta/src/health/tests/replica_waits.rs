@@ -17,6 +17,7 @@ use super::guests::report_wait_for;
 use super::{Case, Cured, DEVICE_1, problems, start_nodes, stop_nodes, with_volume};
 use crate::health::volumes;
 use crate::leader::heal::HealSettings;
+use crate::leader::heal::explain::explain;
 use crate::leader::testing::{OWN_ID, Rig};
 use crate::leader::{late_writes, replica_waits};
 use crate::limits::{DEFERRED_ACCEPTANCE_MS, REPAIR_STUCK_MS, TENANT_WAIT_MIN_MS, WAIT_OMITTED_MS};
@@ -278,6 +279,29 @@ fn volume_waiting_for_a_replica_is_degraded_and_the_problem_names_the_device() {
     report_wait_for(&mut rig, &holder, V, WaitReason::Unspecified);
     try_report(&mut rig, &holder, None).unwrap();
     assert_eq!(state(&mut rig), Health::Healthy);
+}
+
+#[test]
+fn explain_heal_names_the_awaited_device_and_the_remedy() {
+    for (cause, remedy, count) in [
+        (WaitCause::LostCommits, "--accept-loss", 1),
+        (WaitCause::UndecidedWrites, "`rebuild-after`", 2),
+        (WaitCause::DamagedBlocks, "`rebuild-after`", 2),
+    ] {
+        let (mut rig, holder) = with_holder();
+        report(&mut rig, &holder, &wait(cause));
+        let (found, _) = explain(rig.state(), rig.leader.observations(), rig.now, None, |_| true);
+        let of_device = Vec::from_iter(found.iter().filter(|it| it.device == device(1)));
+        assert_eq!(
+            of_device.len(),
+            count,
+            "only a wait for lost writes rules out a rebuild"
+        );
+        let first = &of_device[0].diagnosis;
+        assert_eq!(first.reason, "awaits-device");
+        assert!(first.message.contains(DEVICE_1), "{first:?}");
+        assert!(first.advice.as_ref().unwrap().contains(remedy), "{first:?}");
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::replication::{GroupWait, WaitCause};
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 
@@ -14,6 +15,7 @@ use super::decide::{AvailabilityMap, ChangeQueue, HealSettings, MembershipChange
 use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
 use super::verifications::VerificationState;
+use crate::leader::replica_waits;
 use crate::limits::{DRAINS_MAX, EXPLAIN_LOOKS_MAX, REBUILDS_MAX, REPAIRS_PER_NODE_MAX, UNHEALTHY_MAX};
 use crate::state::model::State;
 use crate::state::nodes::space::Fullness;
@@ -57,6 +59,8 @@ impl Diagnosis {
 
 /// The kind of problem that a replica has.
 enum ReplicaProblem {
+    /// The group waits for the replica's device, which may have the only good copy of some data (rule FD8).
+    Awaited(GroupWait),
     Repair(Repair),
     Drained,
     Misplaced,
@@ -118,6 +122,21 @@ pub(crate) fn explain(
             let mut found = cases_of(state, id, group, &volume.repairs);
             for (device, case) in unverified_replicas(state, view, id, now) {
                 found.entry(device).or_insert(case);
+            }
+            if let Some(wait) = view.open_wait(id, state).map(|it| &it.wait) {
+                // Nothing is compared, ejected or rebuilt during this wait, so no other explanation holds (rule FD4).
+                if wait.cause == WaitCause::LostCommits {
+                    found.clear();
+                }
+                for device in &wait.awaited {
+                    cases.push((
+                        false,
+                        group.reachable,
+                        id,
+                        *device,
+                        ReplicaProblem::Awaited(wait.clone()),
+                    ));
+                }
             }
             cases.extend(
                 found
@@ -224,14 +243,17 @@ fn damaged_replica(state: &State, view: &Observations, volume: VolumeId) -> Opti
 impl<'a> Explainer<'a> {
     fn diagnose(&mut self, id: GroupId, device: DeviceId, case: &ReplicaProblem) -> Diagnosis {
         let state = self.state;
-        if reachable_replicas(&state.volumes()[&id.volume], &state.groups()[&id], self.availability).is_none() {
-            return diagnosis(
+        let reachable = reachable_replicas(&state.volumes()[&id.volume], &state.groups()[&id], self.availability);
+        match case {
+            ReplicaProblem::Awaited(wait) => {
+                let text = replica_waits::text_of(state, self.observations, self.now, id, wait);
+                diagnosis("awaits-device", format!("the group {}", text.finding)).advise(text.remedy)
+            }
+            _ if reachable.is_none() => diagnosis(
                 "too-few-replicas",
                 "too few replicas are reachable to determine which data is the newest",
             )
-            .advise("Bring the nodes and devices that `cairn status` lists as down back online");
-        }
-        match case {
+            .advise("Bring the nodes and devices that `cairn status` lists as down back online"),
             ReplicaProblem::Repair(repair) => self
                 .explain_queued(id, device)
                 .unwrap_or_else(|| self.explain_repair(id, repair)),

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::{Health, Problem, RebuildOutlook, VolumeHealth};
 use cairn_api::{Code, ProblemCode};
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{DeviceId, VolumeId};
 
 use crate::convert;
 use crate::health::devices::is_full;
@@ -103,10 +103,7 @@ pub(super) fn check(
                 format!(
                     "some blocks of {} are corrupt on a device and not repaired yet: {}",
                     that(|condition| condition.damaged),
-                    match unhealthy.iter().any(|it| it.damaged && it.fewest_replicas() < 2) {
-                        true => "reads of them may fail, because no other replica is available",
-                        false => "reads use the other replicas, and fail only if all are damaged",
-                    }
+                    damage_effect(cluster, unhealthy)
                 ),
             )
             .with_extent(totals.damaged_volumes),
@@ -124,6 +121,32 @@ pub(super) fn check(
                 that(cared_for)
             ),
         ));
+    }
+}
+
+/// Describes the worst effect that the damage in the `unhealthy` volumes has on their reads.
+fn damage_effect(cluster: &ClusterView<'_>, unhealthy: &[VolumeCondition]) -> &'static str {
+    let (state, observations) = (cluster.state, cluster.leader.observations());
+    let damaged = || unhealthy.iter().filter(|it| it.damaged);
+    // Nodes name only the volume, so their damage may be in different blocks.
+    let lacks_intact_replica = |volume: VolumeId| {
+        let is_intact = |device: &DeviceId| {
+            let node = state.devices().get(device).map(|it| it.node);
+            observations.is_served(device, cluster.now)
+                && node.is_some_and(|node| !observations.has_damage_on(volume, node))
+        };
+        state
+            .groups_of(volume)
+            .any(|(_, group)| !group.in_sync.iter().any(is_intact))
+    };
+    if damaged().any(|it| it.groups.iter().any(|group| group.awaits_device)) {
+        "reads of them may wait for a device that has the only good copy. `cairn explain heal` names it"
+    } else if damaged().any(|it| it.fewest_replicas() < 2) {
+        "reads of them may fail or wait, because no other replica is available"
+    } else if damaged().any(|it| lacks_intact_replica(it.volume)) {
+        "reads of them may fail or wait, because all available replicas have damage"
+    } else {
+        "reads use the other replicas, and fail only if all are damaged"
     }
 }
 

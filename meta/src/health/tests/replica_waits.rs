@@ -305,6 +305,22 @@ fn explain_heal_names_the_awaited_device_and_the_remedy() {
 }
 
 #[test]
+fn damage_problem_promises_other_replicas_only_if_one_can_serve_the_reads() {
+    let (mut rig, holder) = with_holder();
+    let message = |rig: &mut Rig| problems(rig, ProblemCode::VolumesDamaged).remove(0).message;
+    for (node, effect) in [
+        (2, "reads use the other replicas"),
+        (3, "all available replicas have damage"),
+    ] {
+        rig.node(node).heartbeat.damaged = vec![V.0];
+        rig.pass(2);
+        assert!(message(&mut rig).contains(effect), "{effect}");
+    }
+    report(&mut rig, &holder, &wait(WaitCause::DamagedBlocks));
+    assert!(message(&mut rig).contains("may wait for a device"));
+}
+
+#[test]
 fn problem_for_a_read_blocked_on_a_damaged_origin_names_the_down_device() {
     let mut rig = with_volume();
     let reader = rig.add_principal("hypervisor", 100, Role::Hypervisor);

@@ -514,6 +514,11 @@ impl Observations {
         self.damage.get(&volume).is_some_and(|nodes| !nodes.is_empty())
     }
 
+    /// Whether `node` reports damaged blocks in `volume`.
+    pub(crate) fn has_damage_on(&self, volume: VolumeId, node: NodeId) -> bool {
+        self.damage.get(&volume).is_some_and(|nodes| nodes.contains(&node))
+    }
+
     /// Iterates over the nodes that report damaged blocks, each with the affected volumes.
     pub fn damaged(&self) -> impl Iterator<Item = (NodeId, &BTreeSet<VolumeId>)> {
         self.damaged.iter().map(|(node, volumes)| (*node, volumes))

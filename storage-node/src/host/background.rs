@@ -73,7 +73,8 @@ pub struct ScrubStatus {
     pub state: ScrubState,
     /// Number of data blocks on the device, which is how many a scrub pass must check.
     pub blocks: u64,
-    /// Number of blocks currently known to be damaged, found by the scrub or by reads. Repaired blocks are not counted.
+    /// Number of blocks currently known to be damaged, found by the scrub or by reads. Repaired blocks are not counted,
+    /// nor are the markers of lost blocks, which say nothing about this disk.
     pub damaged_blocks: u64,
     /// Number of damaged blocks rewritten since startup, from another replica or by a guest.
     pub repaired_blocks: u64,

@@ -400,7 +400,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             verifications: self.background.verifications.progress(),
             scrub: ScrubStatus {
                 blocks: self.store.data_blocks(),
-                damaged_blocks: self.store.damaged_blocks(),
+                damaged_blocks: self.store.corrupt_blocks(),
                 repaired_blocks: self.store.repaired_blocks(),
                 ..self.background.status(self.now)
             },

@@ -111,6 +111,10 @@ pub trait ReplicaStore {
     fn data_blocks(&self) -> u64;
     /// Returns the number of blocks known to be damaged.
     fn damaged_blocks(&self) -> u64;
+    /// Returns the number of blocks known to be damaged, without the markers of lost blocks.
+    fn corrupt_blocks(&self) -> u64 {
+        self.damaged_blocks()
+    }
     /// Returns the number of damaged blocks that have been rewritten since the store was opened.
     fn repaired_blocks(&self) -> u64;
     /// Iterates over a bounded number of damaged block ranges, sorted by group.
@@ -412,6 +416,10 @@ impl ReplicaStore for Store {
 
     fn damaged_blocks(&self) -> u64 {
         Store::damaged_blocks(self)
+    }
+
+    fn corrupt_blocks(&self) -> u64 {
+        Store::corrupt_blocks(self)
     }
 
     fn repaired_blocks(&self) -> u64 {

@@ -67,15 +67,14 @@ impl Context {
         self.io.counters.blocks_freed += self.space.apply_effects(effects);
     }
 
-    /// Records that `block` of chunk `key` does not match its checksum or cannot be read.
-    pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32) {
+    /// Records that `block` of chunk `key` does not match its checksum, cannot be read, or is a loss marker.
+    pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32, is_marker: bool) {
         // The replica may have been dropped while the block was read or decoded. No repair would ever clear its mark.
         if !self.index.is_present(&key) {
             return;
         }
         self.io.counters.blocks_damaged += 1;
-        let is_marker = self.index.entry(key, block).is_some_and(|entry| entry.is_damaged());
         self.io.counters.loss_markers_found += u64::from(is_marker);
-        self.index.note_damaged(key, block);
+        self.index.note_damaged(key, block, is_marker);
     }
 }

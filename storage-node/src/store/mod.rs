@@ -475,6 +475,13 @@ impl Store {
         self.engine().map_or(0, |engine| engine.cx.index.damaged().len() as u64)
     }
 
+    /// Returns the number of the [damaged blocks](Self::damaged_blocks) for which this disk is to blame. That leaves
+    /// out the markers of lost blocks, which a repair has copied here.
+    pub fn corrupt_blocks(&self) -> u64 {
+        self.engine()
+            .map_or(0, |engine| engine.cx.index.corrupt_blocks() as u64)
+    }
+
     /// Returns the ranges of known damaged blocks, each with its group and the id of the snapshot or live volume state
     /// in which it was written. Ordered by group, chunk, that id, and block.
     pub fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {

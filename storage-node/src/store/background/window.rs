@@ -652,7 +652,7 @@ impl Window {
             if cx.index.entry(key, block).is_some_and(|now| now != entry) {
                 continue;
             }
-            cx.note_damaged(key, block);
+            cx.note_damaged(key, block, entry.is_damaged());
             found.push(DamagedBlock {
                 group: key.group,
                 layer: key.layer,

@@ -1,6 +1,6 @@
 //! Tracks blocks that the index lists as data but that were found damaged on the device.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use cairn_proto::ids::{Layer, VolumeId};
@@ -16,7 +16,8 @@ use crate::store::limits::DAMAGED_KNOWN_MAX;
 /// Such a block may be repaired with a copy of the same write from another replica.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
-    blocks: BTreeSet<(ChunkKey, u32)>,
+    /// Each block with whether it is a loss marker (rule 37). A repair copies those to healthy disks too.
+    blocks: BTreeMap<(ChunkKey, u32), bool>,
 }
 
 impl Index {
@@ -25,13 +26,13 @@ impl Index {
         self.replicas.contains_key(&key.group) && !self.is_deleted(key)
     }
 
-    /// Records that `block` of chunk `key` does not match its checksum or cannot be read.
-    pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32) {
+    /// Records that `block` of chunk `key` does not match its checksum, cannot be read, or is a loss marker.
+    pub(crate) fn note_damaged(&mut self, key: ChunkKey, block: u32, is_marker: bool) {
         let blocks = &mut self.damage.blocks;
         if blocks.len() >= DAMAGED_KNOWN_MAX {
             blocks.clear();
         }
-        blocks.insert((key, block));
+        blocks.insert((key, block), is_marker);
         self.recent.note_damage(key, 1 << page_of(block));
     }
 
@@ -43,18 +44,23 @@ impl Index {
     }
 
     pub(crate) fn is_damaged(&self, key: ChunkKey, block: u32) -> bool {
-        self.damage.blocks.contains(&(key, block))
+        self.damage.blocks.contains_key(&(key, block))
     }
 
     /// Returns the known damaged blocks of chunk `key` within `blocks`.
     pub(crate) fn damaged_in(&self, key: ChunkKey, blocks: Range<u32>) -> impl Iterator<Item = u32> {
         let found = self.damage.blocks.range((key, blocks.start)..(key, blocks.end));
-        found.map(|(_, block)| *block)
+        found.map(|((_, block), _)| *block)
     }
 
     /// Returns all known damaged blocks, ordered by chunk key and block.
     pub(crate) fn damaged(&self) -> impl ExactSizeIterator<Item = &(ChunkKey, u32)> {
-        self.damage.blocks.iter()
+        self.damage.blocks.keys()
+    }
+
+    /// Returns the number of known damaged blocks that are not loss markers.
+    pub(crate) fn corrupt_blocks(&self) -> usize {
+        self.damage.blocks.values().filter(|is_marker| !**is_marker).count()
     }
 
     /// Removes the marks of known damaged blocks from those snapshots of `volume` that its new snapshot table `new`
@@ -70,11 +76,11 @@ impl Index {
         let changes = |(key, _): &(ChunkKey, u32)| {
             key.group.volume == volume && new.view_of_layer(key.layer).is_none_or(|view| merged.contains(&view))
         };
-        let taken = self.damage.blocks.iter().copied().filter(changes);
+        let taken = self.damage.blocks.keys().copied().filter(changes);
         let known = taken
             .filter_map(|(key, block)| Some((key, block, self.entry(key, block)?)))
             .collect();
-        self.damage.blocks.retain(|block| !changes(block));
+        self.damage.blocks.retain(|block, _| !changes(block));
         known
     }
 
@@ -86,7 +92,7 @@ impl Index {
                 .birth_key(key, entry.version())
                 .filter(|key| self.entry(*key, block) == Some(entry))
             {
-                self.note_damaged(key, block);
+                self.note_damaged(key, block, entry.is_damaged());
             }
         }
     }
@@ -115,7 +121,7 @@ impl Index {
             }
         }
         if is_gone {
-            damage.blocks.retain(|(key, block)| {
+            damage.blocks.retain(|(key, block), _| {
                 let born_above = self.views(key.group.volume).born_above(key.layer);
                 let entry = self.entry(*key, *block).map(|entry| entry.if_above(born_above));
                 let is_hole = entry.is_some_and(|entry| entry.data_place().is_none() && !entry.is_damaged());

@@ -418,7 +418,7 @@ fn note_condition(cx: &mut Context, key: ChunkKey, block: u32, state: &BlockStat
         .is_none_or(|now| now.version() == state.version)
     {
         // Damage to a block that has since been overwritten does not matter.
-        cx.note_damaged(key, block);
+        cx.note_damaged(key, block, false);
     }
 }
 

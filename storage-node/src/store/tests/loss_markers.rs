@@ -9,7 +9,8 @@ use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::rig::*;
 use crate::store::StoreLimits;
-use crate::store::api::{StoreRequest, WriteContent};
+use crate::store::api::{StoreReply, StoreRequest, WriteContent};
+use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 use crate::testing::Fault;
 
@@ -70,6 +71,19 @@ fn lost_block_is_reported_without_a_read_and_after_restarts() {
             !BUILT_IN
         );
     }
+}
+
+#[test]
+fn scrub_does_not_count_loss_markers_as_corruption_of_the_disk() {
+    let mut rig = with_markers(LARGE, Planted::Nothing).cold();
+    let mut cursor = Some(ScrubCursor::START);
+    while let Some(from) = cursor {
+        let StoreReply::Scrubbed { next, .. } = rig.call(StoreRequest::Scrub { from, blocks_max: 100 }) else {
+            panic!("the scrub has failed")
+        };
+        cursor = next;
+    }
+    assert_eq!((rig.store.damaged_blocks(), rig.store.corrupt_blocks()), (2, 0));
 }
 
 #[test]

@@ -142,6 +142,7 @@ fn damage_found_via_head_is_reported_and_repaired_in_originating_view() {
         rig.store.damage().collect::<Vec<_>>(),
         [(GROUP, Layer(0), range(0, 9, 1))]
     );
+    assert_eq!(rig.store.corrupt_blocks(), 1);
     let reply = rig.call(StoreRequest::Scrub {
         from: ScrubCursor::START,
         blocks_max: 100,

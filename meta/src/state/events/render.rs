@@ -198,8 +198,9 @@ impl fmt::Display for Message<'_> {
                     "the guest I/O errors of volume `{volume}` were acknowledged ({errors} in total)"
                 )
             }
-            RepairWorkerBegan { worker } => write!(f, "repair worker {worker} attached volume `{volume}`"),
-            RepairWorkerDone { worker } => write!(f, "repair worker {worker} finished and detached volume `{volume}`"),
+            // A worker describes itself as "repair worker on node NAME".
+            RepairWorkerBegan { worker } => write!(f, "{worker} attached volume `{volume}` to repair it"),
+            RepairWorkerDone { worker } => write!(f, "{worker} finished its work and detached volume `{volume}`"),
             Probed { reader } => write!(
                 f,
                 "`{reader}` was granted read access to volume `{volume}` without attaching it"

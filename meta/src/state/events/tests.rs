@@ -80,6 +80,20 @@ fn a_device_is_shown_with_its_short_id_path_and_host() {
 }
 
 #[test]
+fn repair_worker_is_named_once_in_its_events() {
+    let worker = ClientName {
+        id: ClientId([1; 16]),
+        host: "repair worker on node n1".into(),
+        generation: Generation::new(1).unwrap(),
+    };
+    let began = EventDetails::RepairWorkerBegan { worker: worker.clone() };
+    for details in [began, EventDetails::RepairWorkerDone { worker }] {
+        let message = Event::new(1, details).message();
+        assert_eq!(message.matches("repair worker").count(), 1, "{message}");
+    }
+}
+
+#[test]
 fn groups_are_rendered_as_ranges() {
     let parts = |numbers: &[u8]| format_groups(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
     assert_eq!(parts(&[4]), "group 4");

@@ -190,11 +190,27 @@ fn scrub(global: &Global, node: &Node, wanted: &[String]) -> Result<(), Failure>
     let result = call(global, "start the scrub", async |meta| {
         meta.scrub_devices(request).await
     })?;
-    output::show(global.json, &Json(&result), || {
-        let devices = count(result.devices.len() as u64, "device");
-        let name = &node.name;
-        format!("scrub requested for {devices} of node {name}: run `cairn node show {name}` to see its progress\n")
-    })
+    output::show(global.json, &Json(&result), || describe_scrub(node, &result.devices))
+}
+
+/// Says that a scrub of the devices `uuids` of `node` was requested, and which of them can't begin it yet.
+fn describe_scrub(node: &Node, uuids: &[String]) -> String {
+    let (name, devices) = (&node.name, count(uuids.len() as u64, "device"));
+    let mut text =
+        format!("scrub requested for {devices} of node {name}: run `cairn node show {name}` to see its progress\n");
+    let down = in_use(node).filter(|device| device.state() == State::Down && uuids.contains(&device.uuid));
+    let down = match node.state() {
+        State::Down => vec![format!("node {name}")],
+        _ => down.map(|device| format!("device {:.8}", device.uuid)).collect(),
+    };
+    // Only the leader's memory has the request.
+    text.extend(down.iter().map(|what| {
+        format!(
+            "{what} is down, so its scrub begins only when it returns. If the metadata leader changes before that, \
+             run this command again\n"
+        )
+    }));
+    text
 }
 
 /// Returns the UUIDs of the in-use devices of `node` that match the UUID prefixes in `wanted`, or of all in-use devices
@@ -459,6 +475,16 @@ mod tests {
         DEVICE    STATE   SIZE  USED  GROUPS  WRITE CACHE  SCRUB        DAMAGED   ADDRESS         PATH  SERIAL  ERROR
         01010101  up     8 GiB  25 %       5  volatile     pass 3 25 %  2 blocks  127.0.0.1:7402  -     -
         ");
+    }
+
+    #[test]
+    fn scrub_of_a_node_or_device_that_is_down_says_when_it_begins() {
+        let text = |node: &Node| describe_scrub(node, &to_scrub(node, &[]).unwrap());
+        assert!(text(&node(1, "node-1", State::Down)).contains("node node-1 is down, so its scrub begins only"));
+        let mut up = node(1, "node-1", State::Up);
+        assert!(!text(&up).contains("is down"));
+        up.devices[0].set_state(State::Down);
+        assert!(text(&up).contains("device 01010101 is down"));
     }
 
     #[test]

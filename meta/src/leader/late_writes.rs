@@ -127,7 +127,7 @@ pub(crate) fn volumes(state: &State) -> BTreeSet<VolumeId> {
 /// Describes the kept replicas and the failing checks of `volume`, which must exist, and then its writes that were saved.
 pub fn of_volume(state: &State, volume: VolumeId) -> Vec<LateWrites> {
     let name = state.volumes()[&volume].display_name();
-    let accept = format!("`cairn volume adopt {name} --accept-loss`");
+    let accept = state.accept_loss_command(volume);
     let kept = state.kept_replicas_of(volume).map(|(group, device, id)| {
         let on = state.describe_device(&device);
         LateWrites {

@@ -66,7 +66,6 @@ pub(super) struct WaitText {
 
 /// Puts `wait` of group `id` into words.
 pub(super) fn text_of(state: &State, view: &Observations, now: Time, id: GroupId, wait: &GroupWait) -> WaitText {
-    let volume = state.volumes()[&id.volume].display_name();
     let awaited = device_list(state, &wait.awaited);
     let ranges = AffectedRanges::new(wait.writes.iter().map(|write| write.range), wait.blocks);
     let (finding, at_stake) = match wait.cause {
@@ -94,7 +93,7 @@ pub(super) fn text_of(state: &State, view: &Observations, now: Time, id: GroupId
             format!("the newer data on {awaited} is erased, in {ranges}"),
         ),
     };
-    let accept = format!("`cairn volume adopt {volume} --accept-loss`");
+    let accept = state.accept_loss_command(id.volume);
     let is_up = |device| view.is_served(device, now);
     let is_in_sync = |device| state.groups()[&id].in_sync.contains(device);
     let has_own_export = state.runs_own_exports(&state.volumes()[&id.volume].tenant);

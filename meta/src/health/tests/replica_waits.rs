@@ -25,7 +25,7 @@ use crate::state::Refusal;
 use crate::state::access::Caller;
 use crate::state::access::tests::caller;
 use crate::state::command::{
-    AcceptLoss, Attach, ConfigureGroups, Detach, EndWaits, GroupChange, NoteWriteChecks, VolumeRef,
+    AcceptLoss, Attach, ConfigureGroups, Detach, EndWaits, GroupChange, NoteWriteChecks, TrashVolume, VolumeRef,
 };
 use crate::state::events::EventKind;
 use crate::state::history::tests::{V, W, clone};
@@ -734,6 +734,21 @@ fn device_with_a_newer_replica_can_be_removed_only_after_the_loss_is_accepted() 
     rig.pass(2);
     assert_eq!(check(&rig), Ok(()));
     assert!(may_rejoin(&rig));
+}
+
+#[test]
+fn command_that_frees_a_kept_replica_names_a_volume_in_the_trash_by_its_id() {
+    let (mut rig, _) = with_newer_replica();
+    rig.apply(TrashVolume {
+        volume: by_name("v"),
+        force: true,
+        when_unused: false,
+        dead: None,
+    });
+    let command = format!("`cairn volume adopt id:{} --accept-loss`", V.0);
+    let refusal = rig.state().check_has_no_late_writes(|it| *it == device(1)).unwrap_err();
+    assert!(refusal.message.contains(&command), "{}", refusal.message);
+    assert!(late_writes::of_volume(rig.state(), V)[0].remedy.contains(&command));
 }
 
 #[test]

@@ -10,6 +10,8 @@
 //! A replica that has proved a loss (rule FD9) is *kept* as a whole, until an operator accepts that loss. It may
 //! neither join the group nor be dropped, and its device can't be removed.
 
+use std::collections::BTreeMap;
+
 use cairn_api::Code;
 use cairn_proto::coverage::{self, Mark};
 use cairn_proto::doubt::Doubt;
@@ -163,16 +165,21 @@ impl State {
     pub(crate) fn check_has_no_late_writes(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         let failed = self.late_writes.checks.iter().filter(|(_, it)| !it.error.is_empty());
         let failed = failed.map(|((device, id), _)| (*id, *device));
-        let mut all = self.kept_replicas().map(|(id, device, _)| (id, device)).chain(failed);
-        let found = all.find(|(_, device)| goes(device));
-        let Some((volume, device)) = found.and_then(|(id, device)| Some((self.volumes.get(&id.volume)?, device)))
-        else {
+        let all = self.kept_replicas().map(|(id, device, _)| (id, device)).chain(failed);
+        let found = all.filter(|(id, device)| goes(device) && self.volumes.contains_key(&id.volume));
+        let found = BTreeMap::from_iter(found.map(|(id, device)| (id.volume, device)));
+        let Some((id, device)) = found.first_key_value() else {
             return Ok(());
         };
-        let (name, on) = (volume.display_name(), self.describe_device(&device));
+        let (name, on) = (self.volumes[id].display_name(), self.describe_device(device));
+        let more = match found.len() - 1 {
+            0 => String::new(),
+            others => format!(". Other volumes that need the same: {others}. `cairn status` names them"),
+        };
         let message = format!(
-            "{on} may have the only copy of writes to volume `{name}`: copy that disk if you need them, then run `cairn \
-             volume adopt {name} --accept-loss`"
+            "{on} may have the only copy of writes to volume `{name}`: copy that disk if you need them, then run \
+             {}{more}",
+            self.accept_loss_command(*id)
         );
         Err(Refusal::new(Code::HoldsReplicas, message))
     }

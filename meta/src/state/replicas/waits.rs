@@ -213,6 +213,16 @@ impl State {
         deferred.is_some_and(|(accepted, until_ms)| accepted == subject && unix_ms < *until_ms)
     }
 
+    /// Returns the quoted command with which an operator accepts a loss in volume `id`, which must exist.
+    pub(crate) fn accept_loss_command(&self, id: VolumeId) -> String {
+        let volume = &self.volumes[&id];
+        // A volume in the trash is not found by its name, which another volume may have by now.
+        match volume.trash.is_some() {
+            true => format!("`cairn volume adopt id:{} --accept-loss`", id.0),
+            false => format!("`cairn volume adopt {} --accept-loss`", volume.name),
+        }
+    }
+
     pub(in crate::state) fn end_waits(&mut self, time_ms: u64, command: &EndWaits) -> Result<Outcome, Refusal> {
         for (id, device) in &command.newer_replicas {
             self.keep_replica(*id, *device);

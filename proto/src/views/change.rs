@@ -21,8 +21,11 @@ pub enum TableError {
     #[error("invalid snapshot point: write version {0} is reserved, or older than the volume's previous snapshot")]
     BadCut(Version),
     /// The table would have too many snapshots or too many ranges of write history (spans), or its revision numbers are
-    /// exhausted.
-    #[error("the volume has too many snapshots or rollbacks: delete its snapshots, or copy the volume")]
+    /// exhausted. The spans of rollbacks are freed only while the volume has no snapshot and no lost block (rule V15).
+    #[error(
+        "the volume has too many snapshots or rollbacks: delete its snapshots and overwrite any \
+         lost blocks, or copy the volume"
+    )]
     TooMany,
 }
 

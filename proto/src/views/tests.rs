@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::limits::{DEAD_SPANS_MAX, VIEWS_MAX};
+use crate::limits::{DEAD_SPANS_MAX, SNAPSHOTS_PER_VOLUME_MAX, VIEWS_MAX};
 
 fn v(bits: u32) -> Version {
     Version::from_bits(bits.into())
@@ -30,6 +30,22 @@ fn deleted_snapshot_with_two_children_stays_until_one_branch_is_gone() {
     let table = table.delete(Layer(3)).unwrap();
     assert_eq!(format!("{table:?}"), "r6 4 | 0/v0.10:4 3/v0.30:-");
     assert_eq!(format!("{:?}", table.close_spans().unwrap()), "r7 4 |");
+}
+
+#[test]
+fn open_dead_spans_refuse_rollbacks_but_no_snapshots() {
+    let grown = |table: &ViewTable| table.snapshot(Layer(table.head().0 + 1), v(30)).unwrap();
+    let roll_back = |table: &ViewTable| grown(table).roll_back(table.head(), Layer(table.head().0 + 2), v(30));
+    let mut table = ViewTable::first().clone();
+    while let Ok(next) = roll_back(&table) {
+        let kept = table.head();
+        table = next.delete(Layer(kept.0 + 1)).unwrap().delete(kept).unwrap();
+    }
+    assert_eq!(table.dead_spans(), DEAD_SPANS_MAX);
+    assert!(roll_back(&table).unwrap_err().to_string().contains("lost blocks"));
+    for _ in 0..SNAPSHOTS_PER_VOLUME_MAX {
+        table = grown(&table);
+    }
 }
 
 #[test]

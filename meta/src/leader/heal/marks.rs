@@ -20,8 +20,8 @@ use cairn_proto::time::Time;
 
 use super::observations::Observations;
 use crate::limits::{
-    CONFIRMING_GROUPS_PER_NODE, CONFIRMING_MS, MARK_HURRY_MS, MARK_WANTED_MS, MARKS_HURRIED_MAX, NODE_HEARTBEAT_MS,
-    NODE_SILENCE_MS, SWEEP_MAX,
+    CONFIRMING_GROUPS_PER_NODE, CONFIRMING_MS, LATE_COPIES_MAX, MARK_HURRY_MS, MARK_WANTED_MS, MARKS_HURRIED_MAX,
+    NODE_HEARTBEAT_MS, NODE_SILENCE_MS, SWEEP_MAX,
 };
 use crate::state::command::{ConfigureGroups, ConfirmSnapshots};
 use crate::state::{Refusal, State};
@@ -310,11 +310,19 @@ impl Observations {
         let may_be_obsolete = own > Version::ZERO
             && own.generation() <= history.rewritten
             && !self.is_damage_reported(state, id, &joiner);
+        // A digest covers versions, not data. An only member may have damage that nobody has found, and a group that
+        // waits may lack writes that the joiner has.
+        let is_source_unverified = self.verifications.unverified_only_replica(state, id).is_some();
+        let is_awaited = self.open_wait(id, state).is_some();
         let query = self.marks.query((joiner, id, Some(walk)), now);
         let response = query.response?;
         query.expected = Some(response.digest?).filter(|digest| digests.contains(digest));
         let differs = query.expected.is_none() && !digests.is_empty() && now >= query.progress_at + WANTED;
-        query.is_obsolete = differs && may_be_obsolete;
+        query.is_obsolete = differs && may_be_obsolete && !is_awaited && !is_source_unverified;
+        if differs && may_be_obsolete && is_source_unverified && self.late.len() < LATE_COPIES_MAX {
+            // The record of a late replica starts the verification of the only member.
+            self.late.entry((id, joiner)).or_insert(true);
+        }
         let is_news = differs && !std::mem::replace(&mut admission.is_logged, true);
         if is_news && may_be_obsolete {
             tracing::info!(group = %id, device = %joiner, "the snapshots on a returning replica have writes that the \

@@ -5,6 +5,7 @@ mod dead_guests;
 mod late;
 mod moving;
 mod nodes;
+mod obsolete;
 mod placeholders;
 mod quiet;
 mod unequal_replicas;

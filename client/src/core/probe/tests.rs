@@ -61,6 +61,11 @@ struct World {
     reads: u64,
     /// The ejected devices that the configuration lists.
     stale: Vec<usize>,
+    rescue: Vec<usize>,
+    /// The devices that may have lost a newer write of the block.
+    in_doubt: Vec<usize>,
+    /// The devices that have no replica.
+    empty: Vec<usize>,
     /// The devices that can't read the block.
     damaged: Vec<usize>,
     /// Number of reads that have failed because of damage.
@@ -108,6 +113,9 @@ impl World {
             floors: BTreeMap::new(),
             reads: 0,
             stale: Vec::new(),
+            rescue: Vec::new(),
+            in_doubt: Vec::new(),
+            empty: Vec::new(),
             damaged: Vec::new(),
             failures: 0,
         }
@@ -188,6 +196,7 @@ impl World {
                 epoch: Epoch(self.epoch),
                 in_sync: self.members.iter().copied().map(id).collect(),
                 stale: self.stale.iter().copied().map(id).collect(),
+                rescue: self.rescue.iter().copied().map(id).collect(),
                 ..GroupConfig::default()
             }],
             devices: (0..DEVICES)
@@ -236,6 +245,9 @@ impl World {
         if device.sealed < asked || !device.is_open {
             return Message::Failed(Failed::new(FailureKind::NotSealed, ""));
         }
+        if self.empty.contains(&d) {
+            return Message::Failed(Failed::new(FailureKind::NoReplica, ""));
+        }
         let state = BlockState {
             content: match self.damaged.contains(&d) {
                 true => Content::Damaged,
@@ -245,6 +257,7 @@ impl World {
         };
         Message::ReadAnswer(ReadResponse {
             blocks: vec![state],
+            is_in_doubt: self.in_doubt.contains(&d),
             ..ReadResponse::default()
         })
     }
@@ -412,6 +425,25 @@ fn probe_of_a_damaged_block_fails_on_timeout_or_when_the_ejected_device_is_dropp
         world.read();
         world.deliver(|_| true);
         assert_eq!(world.failures, 2, "the next read does not wait again");
+    }
+}
+
+#[test]
+fn probe_of_a_group_with_a_rescue_set_needs_a_response_free_of_doubt() {
+    for (has_rescue_set, has_replica) in [(false, true), (false, false), (true, true), (true, false)] {
+        let mut world = World::new();
+        (world.members, world.in_doubt) = (vec![0], vec![0]);
+        world.empty = Vec::from_iter((!has_replica).then_some(0));
+        if has_rescue_set {
+            world.rescue = vec![0, 1];
+        }
+        world.read();
+        retry(&mut world);
+        assert_eq!(world.floors.len(), usize::from(has_rescue_set), "{has_replica}");
+        world.in_doubt.clear();
+        world.empty.clear();
+        retry(&mut world);
+        assert!(world.floors.is_empty());
     }
 }
 

@@ -888,6 +888,24 @@ fn joining_device_is_removed_and_checked_before_the_holder_discards_writes() {
 }
 
 #[test]
+fn only_an_awaited_device_is_checked_for_the_content_that_a_damaged_write_has_replaced() {
+    let (mut rig, holder) = with_holder();
+    assert_eq!(rig.fixture.configure(1, 1, &[1, 2], &[3]), Ok(None));
+    let mut wait = wait(WaitCause::UndecidedWrites);
+    let discarded = wait.writes[0];
+    let replaced = Doubt {
+        version: Version::ZERO,
+        ..discarded
+    };
+    wait.writes.push(replaced);
+    let seconds = timeout_s(&rig);
+    keep_waiting(&mut rig, &holder, &wait, seconds);
+    let checks = rig.state().write_checks();
+    assert_eq!(checks[&(device(1), GROUP)].writes, [replaced, discarded]);
+    assert_eq!(checks[&(device(3), GROUP)].writes, [discarded]);
+}
+
+#[test]
 fn idle_volume_gets_a_repair_worker_when_one_of_its_devices_has_lost_writes() {
     let mut rig = with_volume();
     rig.apply(attach("v", 1, false));

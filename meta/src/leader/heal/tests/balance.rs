@@ -110,14 +110,18 @@ impl Story {
     fn move_for_a_second(&mut self) -> usize {
         self.pass(1);
         let moves = self.moves();
-        for &(id, Move { from, to, .. }) in &moves {
-            self.change(id, |group| {
-                group.in_sync.retain(|it| *it != from);
-                group.in_sync.push(to);
-                (group.stale, group.rebuilding, group.moving) = (vec![from], vec![], None);
-            });
+        for (id, moving) in &moves {
+            self.finish_move(*id, moving);
         }
         moves.len()
+    }
+
+    fn finish_move(&mut self, id: GroupId, moving: &Move) {
+        self.change(id, |group| {
+            group.in_sync.retain(|it| *it != moving.from);
+            group.in_sync.push(moving.to);
+            (group.stale, group.rebuilding, group.moving) = (vec![moving.from], vec![], None);
+        });
     }
 
     /// The holder carries out all moves for two minutes, and devices report late. Returns the number of moves.
@@ -442,6 +446,27 @@ fn the_unwritten_groups_of_a_thin_volume_spread_over_new_devices() {
         assert!(counts.iter().all(|count| (15..=17).contains(count)), "{counts:?}");
         assert_eq!(story.settle_thin(bytes), 0);
     }
+}
+
+#[test]
+fn empty_group_moves_again_only_when_no_data_is_moving() {
+    let bytes = |index: u8| if index < 10 { 64 * GIB } else { 0 };
+    let mut story = Story::thin_and_grown(2 * TIB, bytes);
+    let mut moved = std::collections::BTreeSet::new();
+    // The holder finishes only the moves of empty replicas.
+    for _ in 0..30 {
+        story.pass(1);
+        for (id, moving) in story.moves().into_iter().filter(|(id, _)| bytes(id.index.0) == 0) {
+            assert!(moved.insert(id), "group {id} moves twice");
+            story.finish_move(id, &moving);
+        }
+        story.measure_thin(bytes);
+    }
+    assert!(!moved.is_empty() && !story.moves().is_empty());
+    let members = |story: &Story| Vec::from_iter(moved.iter().map(|id| story.fixture.0.groups()[id].in_sync.clone()));
+    let before = members(&story);
+    story.settle_thin(bytes);
+    assert_ne!(members(&story), before);
 }
 
 #[test]

@@ -110,6 +110,11 @@ pub(super) fn text_of(state: &State, view: &Observations, now: Time, id: GroupId
         WaitCause::LostCommits if wait.is_loss_of_only_member() => {
             format!("To continue with older data, run {accept}. Then check the guest's data, or restore a backup")
         }
+        WaitCause::LostCommits if wait.awaited.iter().all(|it| view.is_awaited_joiner(state, id, it)) => format!(
+            "That device was still receiving its copy, which may be incomplete, so it can't take over even if it is \
+             online. Copy its disk if you need it. To continue with older data, which then replaces that copy, run \
+             {accept}"
+        ),
         WaitCause::LostCommits if !wait.awaited.iter().any(is_in_sync) => format!(
             "That replica was already out of sync, so it can't be put back into service. Copy its disk if you need \
              it. To continue with older data, run {accept}"

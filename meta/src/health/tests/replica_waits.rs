@@ -355,6 +355,18 @@ fn remedy_suggests_bringing_the_device_online_only_if_it_is_not_ejected() {
 }
 
 #[test]
+fn awaited_joining_device_is_not_replaced_and_the_remedy_describes_its_copy() {
+    let (mut rig, holder) = with_holder();
+    rig.add_node(4);
+    assert_eq!(rig.fixture.configure(1, 1, &[2, 3], &[1]), Ok(None));
+    let seconds = timeout_s(&rig) + 10;
+    assert!(!keep_waiting(&mut rig, &holder, &wait(WaitCause::LostCommits), seconds));
+    assert_eq!(rig.state().groups()[&GROUP].joining, [device(1)]);
+    let waits = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
+    assert!(waits[0].remedy.contains("still receiving"), "{}", waits[0].remedy);
+}
+
+#[test]
 fn accept_loss_applies_only_to_the_wait_and_holder_shown_to_the_operator() {
     let (mut rig, holder) = with_holder();
     let first = wait(WaitCause::LostCommits);

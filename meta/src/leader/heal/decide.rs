@@ -328,6 +328,8 @@ impl<'a> ChangeQueue<'a> {
                 // Too few members are reachable to copy data to a spare.
                 (None, _)
                 | (Some(MembershipChange::Replace(_) | MembershipChange::Move(_) | MembershipChange::Add), None) => {}
+                (Some(MembershipChange::Replace(device) | MembershipChange::Remove(device)), _)
+                    if view.is_awaited_joiner(state, id, &device) => {}
                 // No replica is missing, so all repairs come first.
                 (Some(MembershipChange::Add), Some(_)) => {
                     wanted.push((usize::MAX, id, volume, group, MembershipChange::Add))

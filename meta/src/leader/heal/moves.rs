@@ -295,6 +295,7 @@ fn cancellations(
                 .moving
                 .as_ref()
                 .filter(|moving| !group.in_sync.contains(&moving.to))
+                .filter(|moving| !view.is_awaited_joiner(state, id, &moving.to))
                 .filter(|moving| !should_continue(state, view, standings, now, &id, moving))?;
             Some(ReplaceMember {
                 volume: id.volume,

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::ids::{Generation, GroupId, GroupIndex, VolumeId};
+use cairn_proto::ids::{DeviceId, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::replication::{GroupPhase, GroupWait, WaitCause};
 use cairn_proto::time::Time;
 
@@ -133,6 +133,15 @@ impl Observations {
     /// Returns the wait of group `id`, unless it has ended.
     pub(crate) fn open_wait(&self, id: GroupId, state: &State) -> Option<&ReportedWait> {
         self.waits.get(&id).filter(|it| !it.has_ended(id, state))
+    }
+
+    /// Whether group `id` waits for writes that only the joining `device` may have, such as the destination of a move
+    /// (rule FD4). No rescue set lists that device, so its removal would end the wait without an operator.
+    pub(crate) fn is_awaited_joiner(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
+        let wait = self.open_wait(id, state).map(|it| &it.wait);
+        let group = state.groups().get(&id);
+        wait.is_some_and(|it| it.cause == WaitCause::LostCommits && it.awaited.contains(device))
+            && group.is_some_and(|it| it.joining.contains(device) && !it.rescue.contains(device))
     }
 
     /// Iterates over the waits of the groups in `range` that have not ended.

@@ -1,5 +1,7 @@
 //! Replicas that are to be elsewhere: nodes that are emptied, and devices that have moved.
 
+use cairn_proto::replication::{GroupWait, WaitCause};
+
 use super::*;
 use crate::leader::heal::condition::{HealthEvaluator, RepairState};
 use crate::state::Refusal;
@@ -593,4 +595,38 @@ fn repair_worker_removes_surplus_replica_of_detached_volume() {
     story.detach(true);
     story.pass(3);
     assert_eq!((story.keeper(), left_on(&story, 4)), (None, 0));
+}
+
+#[test]
+fn move_is_not_cancelled_while_the_group_waits_for_its_destination() {
+    let mut story = Story::new();
+    let generation = story.attach(1, false);
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 2);
+    story.configure(&[1, 2, 3], &[4]);
+    drain(&mut story, 2, false).unwrap();
+    let report = AttachmentReport {
+        generation,
+        repair_worker: None,
+        groups: Default::default(),
+        damaged_blocks: 0,
+        repaired_blocks: 0,
+    };
+    let wait = GroupWait {
+        number: 1,
+        cause: WaitCause::LostCommits,
+        awaited: vec![device(4)],
+        lost_commits: vec![device(2)],
+        writes: Vec::new(),
+        blocks: 0,
+        waited: Duration::ZERO,
+    };
+    for wait in [Some(wait), None] {
+        let waits = std::collections::BTreeMap::from_iter(wait.map(|wait| (GroupIndex(0), wait)));
+        story
+            .view
+            .record_waits(VolumeId(1), &report, &waits, &story.fixture.0, story.now);
+        story.pass_with(None, 3);
+        assert_eq!(story.group().moving.is_some(), !waits.is_empty());
+    }
 }

@@ -257,8 +257,8 @@ impl Tally for Totals {
     }
 }
 
-/// Runs `case`, with the bug `planted`.
-pub fn run(case: Case, planted: Planted, keep: Keep) -> Outcome {
+/// Returns the options of the cluster in which each case runs.
+fn cluster_options(planted: Planted) -> Options {
     let mut options = Options {
         metas: 1,
         nodes: 3,
@@ -277,8 +277,13 @@ pub fn run(case: Case, planted: Planted, keep: Keep) -> Outcome {
     options.set_copies(3);
     let volume = &mut options.volumes[0];
     (volume.bytes, volume.regions, volume.allow_single_replica) = (1 << 20, vec![(0, BLOCKS)], false);
+    options
+}
+
+/// Runs `case`, with the bug `planted`.
+pub fn run(case: Case, planted: Planted, keep: Keep) -> Outcome {
     let mut verdict = Verdict::Right;
-    let (report, _) = run_script(options, keep, |world| {
+    let (report, _) = run_script(cluster_options(planted), keep, |world| {
         verdict = world.run_case(case)?;
         Ok(Checked::default())
     });
@@ -489,5 +494,46 @@ impl World {
                 "a read fails although all nodes are up".to_string(),
             )),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::trace::Trace;
+
+    #[test]
+    fn durability_probe_accepts_damaged_index_only_after_a_fault() -> Result<(), Violation> {
+        let mut world = World::new(cluster_options(Planted::Nothing), Trace::new(Keep::Hash));
+        let a = world.victim();
+        let disk = usize::from(a);
+        // Only the replicas a and b have the last write. This fault hits neither its data nor the store's metadata.
+        let case = Case {
+            fault: Fault::Blocks(Target::Data, BlockFault::BitFlip),
+            third: ThirdReplica::Lagging,
+            order: [0, 1, 2],
+            is_last_overdue: false,
+        };
+        world.write_and_cut_power(case, [a, (a + 1) % 3, (a + 2) % 3])?;
+        let last_write = world.history.ops().last().expect("the guest has written").number;
+        world.probe(last_write, 0)?;
+
+        let intact = world.disks[disk].device.clone();
+        let mut detected = 0;
+        for at in world.places_of(a, Target::Index) {
+            // Damage that no injected fault explains is a violation.
+            world.disks[disk].device.flip_bit(at, 8 * 40);
+            let unexplained = world.probe(last_write, 0);
+            detected += usize::from(unexplained.is_err_and(|broken| broken.message.contains("IndexDamaged")));
+
+            world.disks[disk].device = intact.clone();
+            world.disks[disk].flip_bit(at, 8 * 40);
+            world.probe(last_write, 0)?;
+
+            world.disks[disk].device = intact.clone();
+            world.disks[disk].forget_faults();
+        }
+        assert!(detected > 0, "no block of the index was needed to read the last write");
+        Ok(())
     }
 }

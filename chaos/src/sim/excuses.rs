@@ -136,7 +136,8 @@ excuses! {
     };
     COPY_HARMED = Excuse {
         name: "copy-harmed",
-        what: "a write or a seal that the faulty device lacks, because a fault has hit that block, or the device's log",
+        what: "a write or a seal that the faulty device lacks, because a fault has hit that block, the part of the index \
+               that lists it, or the device's log",
         when: "at the acknowledgement. All other devices of the quorum must have it",
         reason: Reason::Contradiction("The fault has taken it from that device."),
     };

@@ -17,7 +17,8 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::ViewTable;
 use cairn_storage_node::store::inspect::{DamageKind, DamagedBlocks, InspectOptions, inspect};
 use cairn_storage_node::store::{
-    OpenExpectation, Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket, ViewUsage,
+    OpenExpectation, Store, StoreAction, StoreError, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket,
+    ViewUsage,
 };
 use cairn_storage_node::testing::MemoryDevice;
 
@@ -228,6 +229,19 @@ impl Inspected {
         Ok(self
             .shown(group, self.table(group.volume).head(), range)?
             .swap_remove(0))
+    }
+
+    /// Whether production's store rejects a read of `range` in the head, because its index of these blocks is damaged.
+    pub fn is_index_damaged(&mut self, group: GroupId, range: BlockRange) -> bool {
+        let layer = self.table(group.volume).head();
+        let Inspected::Device(opened) = self else { return false };
+        let request = StoreRequest::Read {
+            group,
+            layer,
+            range,
+            born_only: false,
+        };
+        matches!(opened.ask(request), Some(StoreReply::Failed(StoreError::IndexDamaged)))
     }
 
     /// Returns all blocks of the replica of `group`.

@@ -86,6 +86,14 @@ impl World {
         disk.has_lied() && recovered.is_none_or(|commit| commit < disk.durable_commit)
     }
 
+    /// Whether a fault has hit the metadata of `node`, and the copy that was probed last reports that its index of
+    /// `range` is damaged. The running store still acknowledges writes there, because it has that part of the index in
+    /// memory, or buffers the write without reading it.
+    fn has_broken_index(&mut self, node: u8, group: GroupId, range: BlockRange) -> bool {
+        let probed = self.probed_devices.get_mut(&node);
+        self.disks[usize::from(node)].has_lied() && probed.is_some_and(|it| it.opened.is_index_damaged(group, range))
+    }
+
     /// Opens a copy of the device of `node` as a power cut would leave it now. Returns `None` if a fault may have made
     /// it unusable, and the store refuses it.
     pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Violation> {
@@ -160,9 +168,11 @@ impl World {
         let (mut has, mut harmed) = (0, 0);
         let mut seen: BTreeMap<u8, String> = BTreeMap::new();
         for node in 0..self.options.nodes {
-            let found = self
-                .probed_device(node)?
-                .and_then(|opened| opened.block(group, range).ok());
+            let read = self.probed_device(node)?.map(|opened| opened.block(group, range));
+            let failure = read.as_ref().and_then(|read| read.as_ref().err());
+            seen.extend(failure.map(|words| (node, words.clone())));
+            let found = read.and_then(Result::ok);
+            let has_broken_index = found.is_none() && self.has_broken_index(node, group, range);
             let op = self.history.op(number);
             let covers = found.map(|(state, content)| (state, self.covers(op, block, &content)));
             if in_sync.contains(&node) {
@@ -170,6 +180,7 @@ impl World {
                     Some((_, Ok(()))) => has += 1,
                     // A member without the write still counts if an injected fault may have destroyed its copy before
                     // the acknowledgement.
+                    _ if has_broken_index => harmed += 1,
                     _ => harmed += usize::from(self.has_rotted(node, op, block) || self.has_broken_log(node)),
                 }
             }

@@ -17,6 +17,7 @@ use cairn_proto::time::Time;
 use super::absence::absence_updates;
 use super::background_tasks::{BALANCING, task_limit};
 use super::balance::balance;
+use super::late_replicas::{is_awaited, move_back};
 use super::moves::{moves, usable};
 use super::observations::{Observations, Task};
 use crate::limits::{
@@ -110,12 +111,7 @@ impl AvailabilityMap {
             unhealthy: all.filter(|(_, standing)| *standing != Availability::Up).collect(),
             refusing: view.refusing(now),
             unreachable: view.paths.overdue.clone(),
-            may_repair: view
-                .late
-                .iter()
-                .filter(|(_, waits)| **waits)
-                .map(|(key, _)| *key)
-                .collect(),
+            may_repair: uncompared_late_replicas(view),
         }
     }
 
@@ -155,6 +151,12 @@ impl AvailabilityMap {
     }
 }
 
+/// Returns the replicas that may have good copies of lost blocks, and have not been compared with their group yet.
+fn uncompared_late_replicas(view: &Observations) -> BTreeSet<(GroupId, DeviceId)> {
+    let uncompared = view.late.iter().filter(|(_, waits)| **waits);
+    uncompared.map(|(key, _)| *key).collect()
+}
+
 /// Runs one round of the leader's once-a-second healing and returns the commands that the leader should propose, in
 /// order. Records in `view` which nodes are assigned to repair which volumes.
 pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &HealSettings) -> Vec<Command> {
@@ -164,6 +166,8 @@ pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &Heal
     view.review_paths(state, now);
     let mut standings = AvailabilityMap::new(state, view, now, settings);
     standings.visited = view.next_groups(state, &standings, now);
+    view.note_absent_replicas(state, &standings, &standings.visited, now);
+    standings.may_repair = uncompared_late_replicas(view);
     assign(state, view, &standings, now);
     let mut commands: Vec<Command> = Vec::new();
     let notes = absence_updates(state, view, now);
@@ -391,12 +395,28 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
             break;
         }
         let is_move = matches!(want, MembershipChange::Move(_));
+        let mut next_move = None;
         let (lost, spare) = match want {
             MembershipChange::Add if searches.next().is_none() => break,
             MembershipChange::Add => {
                 let spares = spares.get_or_insert_with(|| usable(state, view, now));
                 replacements.extend(queue.add_replica(spares, id, group));
                 continue;
+            }
+            // A lost member that blocks writes is replaced only in a group without stale members, and that comes first.
+            MembershipChange::Remove(awaited)
+                if is_awaited(state, view, standings, (id, group), &awaited, now)
+                    && unejectable_lost_member(id, volume, group, standings).is_none() =>
+            {
+                let has_turn = queue.in_progress < REBUILDS_MAX.0 && queue.has_free_slot(&awaited);
+                if view.served_for(&awaited, now).is_none() || group.moving.is_some() || !has_turn {
+                    continue;
+                }
+                // A holder lets a device join a complete group only as the destination of a move.
+                next_move = move_back(state, (id, group), awaited);
+                *queue.filling.entry(awaited).or_default() += 1;
+                queue.in_progress += 1;
+                (awaited, None)
             }
             MembershipChange::Remove(lost) => (lost, None),
             MembershipChange::Replace(_) | MembershipChange::Move(_) if queue.in_progress >= REBUILDS_MAX.0 => continue,
@@ -448,6 +468,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 cause,
             }),
         });
+        replacements.extend(next_move);
     }
     replacements
 }

@@ -17,8 +17,12 @@ use super::decide::AvailabilityMap;
 use super::moves::{CopyCounts, begin, healthy_groups, usable};
 use super::observations::Observations;
 use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX};
-use crate::state::command::Command;
-use crate::state::model::State;
+use crate::state::command::{Command, MoveMember};
+use crate::state::model::{Group, MovePurpose, State};
+use crate::state::placement::would_be_apart;
+
+/// The cause of a move that puts a late replica back into its group.
+const REINSTATEMENT_CAUSE: &str = "the volume has corrupt blocks, and the target device may have intact copies of them";
 
 impl Observations {
     /// Whether `device` may drop its replica of group `id`. `last` is the epoch of the last group configuration that
@@ -48,6 +52,30 @@ impl Observations {
         let is_unverified = self.verifications.unverified_only_replica(state, id).is_some();
         if is_unverified && state.volumes()[&id.volume].replicas == 1 && self.late.len() < LATE_COPIES_MAX {
             self.late.entry((id, device)).or_insert(true);
+        }
+    }
+
+    /// Records the ejected members of `groups` that are down while their volume has damage. Reads of lost blocks wait
+    /// for them (rule FD7), so they must be compared when they return, even if others have filled the group by then.
+    /// Forgets those that are lost, which an operator must be able to drain and remove.
+    pub(super) fn note_absent_replicas(
+        &mut self,
+        state: &State,
+        standings: &AvailabilityMap,
+        groups: &BTreeSet<GroupId>,
+        now: Time,
+    ) {
+        for (id, _, group) in state.resolve(groups.iter().filter(|id| state.groups().contains_key(id))) {
+            for device in group.stale.iter().filter(|it| is_former_member(group, it)) {
+                if standings.is_lost(device) {
+                    self.late.remove(&(id, *device));
+                } else if self.served_for(device, now).is_none()
+                    && self.late.len() < LATE_COPIES_MAX
+                    && self.is_damage_reported(state, id, device)
+                {
+                    self.late.insert((id, *device), true);
+                }
+            }
         }
     }
 
@@ -139,6 +167,51 @@ impl Observations {
     }
 }
 
+/// Whether `device` was ejected from `group`, as opposed to a device that has yet to get the group's data.
+fn is_former_member(group: &Group, device: &DeviceId) -> bool {
+    group.stale.contains(device) && !group.rebuilding.contains(device) && !group.is_placeholder(device)
+}
+
+/// Whether reads of lost blocks of group `id` may be waiting for its ejected member `device`. They fail as soon as the
+/// configuration no longer lists that device (rule FD7).
+pub(super) fn is_awaited(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    (id, group): (GroupId, &Group),
+    device: &DeviceId,
+    now: Time,
+) -> bool {
+    let may_rejoin = !standings.is_lost(device)
+        && !standings.is_unreachable(id, device)
+        && !state.may_be_newer(id, device)
+        && !state.is_barred_by_late_writes(id, device);
+    // A new leader has yet to learn which devices are down, and which volumes have damage.
+    may_rejoin && is_former_member(group, device) && (view.may_repair(id, device) || view.is_unknown(device, now))
+}
+
+/// Returns the move that puts the ejected member `device` back into group `id`, which is complete without it. The
+/// destination of a move must be new to the group, so this command must directly follow the one that removes `device`.
+pub(super) fn move_back(state: &State, (id, group): (GroupId, &Group), device: DeviceId) -> Option<Command> {
+    let from = group.in_sync.iter().copied().find(|from| {
+        let mut without = group.clone();
+        without.in_sync.retain(|it| it != from);
+        without.stale.retain(|it| *it != device);
+        would_be_apart(state, id, &without, *from, device)
+    })?;
+    coverage::hit(Mark::LateReplicaReinstated);
+    let command = MoveMember {
+        volume: id.volume,
+        index: id.index,
+        epoch: Epoch(group.epoch.0 + 1),
+        from,
+        to: device,
+        purpose: MovePurpose::Safety,
+        cause: REINSTATEMENT_CAUSE.to_string(),
+    };
+    Some(command.into())
+}
+
 /// Whether the disks of all members of group `id` have lost writes. No read finds such a loss, because it leaves no
 /// damage.
 fn have_all_lost_writes(state: &State, id: GroupId) -> bool {
@@ -175,8 +248,7 @@ pub(super) fn reinstatements(
             Some((*from, to))
         });
         coverage::hit_if(chosen.is_some(), Mark::LateReplicaReinstated);
-        let cause = "the volume has corrupt blocks, and the target device may have intact copies of them";
-        commands.extend(chosen.map(|places| begin(load, id, group, places, cause)));
+        commands.extend(chosen.map(|places| begin(load, id, group, places, REINSTATEMENT_CAUSE)));
     }
     commands
 }

@@ -505,8 +505,16 @@ pub(crate) fn is_apart(
     spare: DeviceId,
 ) -> bool {
     let vacancy = Vacancy::between(state, id, without, replaced);
-    let site = Site::of(state, &spare);
-    vacancy.is_new(&spare) && site.is_some_and(|site| !vacancy.taken.contains(&site.domain(vacancy.rule.spread)))
+    vacancy.is_new(&spare) && has_free_domain(state, &vacancy, &spare)
+}
+
+/// Like [`is_apart`], for a device that the group still lists, and that `without` does not.
+pub(crate) fn would_be_apart(state: &State, id: GroupId, without: &Group, replaced: DeviceId, spare: DeviceId) -> bool {
+    has_free_domain(state, &Vacancy::between(state, id, without, Some(replaced)), &spare)
+}
+
+fn has_free_domain(state: &State, vacancy: &Vacancy<'_>, spare: &DeviceId) -> bool {
+    Site::of(state, spare).is_some_and(|site| !vacancy.taken.contains(&site.domain(vacancy.rule.spread)))
 }
 
 /// Returns an upper bound on the size of a replica whose size was not reported: it cannot exceed the used bytes of any

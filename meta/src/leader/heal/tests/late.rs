@@ -100,6 +100,64 @@ fn replaced_device_that_returns_rejoins_once_if_the_group_has_lost_blocks() {
     assert_eq!((story.group().moving, story.group().in_sync.len()), (None, 3));
 }
 
+/// Device 3 is down and ejected, and the volume has damage. A move to device 4 has completed the group without 3.
+fn with_one_absent() -> Story {
+    let mut story = Story::new();
+    story.attach(1, false);
+    story.dies(3);
+    story.pass_with(None, 12);
+    let command = MoveMember {
+        volume: FIRST.volume,
+        index: FIRST.index,
+        epoch: story.group().epoch,
+        from: device(2),
+        to: device(4),
+        purpose: MovePurpose::Safety,
+        cause: String::new(),
+    };
+    story.fixture.apply(command).unwrap();
+    story.configure(&[1, 2, 3], &[4]);
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    damage(&mut story, true);
+    story.pass_with(None, 10);
+    assert_eq!(story.group().stale, [device(3)], "reads may wait for it");
+    story
+}
+
+#[test]
+fn absent_member_of_a_damaged_volume_stays_listed_until_it_is_compared() {
+    let mut story = with_one_absent();
+    story.alive.push(3);
+    for _ in 0..5 {
+        story.pass_with(None, 1);
+        assert_eq!(story.group().stale, [device(3)]);
+    }
+    let moving = story.group().moving.expect("it takes a place");
+    assert_eq!(moving.to, device(3));
+    let left: Vec<u8> = [1, 2, 3, 4].into_iter().filter(|n| device(*n) != moving.from).collect();
+    story.configure(&[1, 2, 4], &[3]);
+    story.configure(&left, &[]);
+    story.pass_with(None, 5);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
+}
+
+#[test]
+fn absent_member_of_a_damaged_volume_is_removed_once_it_is_lost() {
+    let mut story = with_one_absent();
+    story.pass_with(None, 60);
+    assert!(story.group().stale.is_empty());
+    assert_eq!(story.view.kept_for_lost_blocks(&story.fixture.0).count(), 0);
+}
+
+#[test]
+fn absent_member_is_removed_once_the_damage_is_repaired() {
+    let mut story = with_one_absent();
+    damage(&mut story, false);
+    story.pass_with(None, 2);
+    assert!(story.group().stale.is_empty());
+}
+
 #[test]
 fn late_replica_is_dropped_only_when_no_block_is_lost() {
     let mut story = with_one_back();
@@ -212,7 +270,7 @@ fn replica_replaced_during_its_outage_is_kept_while_the_group_has_lost_blocks() 
     story.pass_with(None, 8);
     story.configure(&[1, 3, 4], &[]);
     story.pass_with(None, 5);
-    assert!(story.group().stale.is_empty());
+    assert_eq!(story.group().stale, [device(2)], "reads may wait for it");
     story.alive.push(2);
     story.pass_with(None, 1);
     assert!(!drops(&mut story, 2), "the others may have lost more blocks meanwhile");

@@ -162,6 +162,22 @@ impl World {
         })
     }
 
+    /// Whether a replicated group has no device to rebuild a replica on, however little data it has: each running
+    /// device is a member already, or accepts no replicas, for example because it is drained.
+    fn has_group_without_spare(&self, state: &State) -> bool {
+        let is_running = |node: u8| {
+            self.slots
+                .get(&Process::Node(node))
+                .is_some_and(|it| it.actor.is_some())
+        };
+        let open = state.devices().iter().filter(|(id, device)| {
+            self.setup.node_of(id).is_some_and(is_running) && !state.is_draining(id) && !device.lost_writes
+        });
+        let open = Vec::from_iter(open.map(|(id, _)| *id));
+        let mut replicated = state.groups().values().filter(|group| group.in_sync.len() > 1);
+        replicated.any(|group| open.iter().all(|id| group.in_sync.contains(id)))
+    }
+
     /// Whether the problem `code` about `subject` may rightly remain after all faults have ended, because the seed has
     /// left a cause that only an operator could remove.
     fn has_lasting_cause(&self, state: &State, code: ProblemCode, subject: &str) -> bool {
@@ -184,7 +200,11 @@ impl World {
             PoolFull => self.running_nodes().any(|node| node.used_percent() >= 90),
             // A rebuild may fill a device only to 90 %, and may have to put all replicas of another device there. So
             // room can be short from 45 % on.
-            NoRebuildRoom => self.options.sizes.is_some() || self.running_nodes().any(|node| node.used_percent() >= 45),
+            NoRebuildRoom => {
+                self.options.sizes.is_some()
+                    || self.running_nodes().any(|node| node.used_percent() >= 45)
+                    || self.has_group_without_spare(state)
+            }
             VolumesDegraded | VolumesUnavailable | OneReplicaLeft | NoSpare | CopyStalled => {
                 self.degraded_groups(state) > 0
             }

@@ -194,10 +194,14 @@ impl Group {
             self.log_behind(cx, slot);
         }
         let replica = &self.replicas[slot];
-        // A member whose admission is proposed has committed a batch since its last copy (rule FD1).
-        if replica.role == Role::Joining && !replica.doubts.is_newer && self.proposed_with(slot).is_none() {
-            // The lost write may have replaced a discarded one, which only a comparison finds (rule 21).
-            self.replicas[slot].distrust();
+        if replica.role == Role::Joining && !replica.doubts.is_newer {
+            match self.proposed_with(slot) {
+                // The lost write may have replaced a discarded one, which only a comparison finds (rule 21).
+                None => self.replicas[slot].distrust(),
+                // The member has committed a batch since its last copy (rule FD1). But meta may defer its admission,
+                // and the next proposal waits until the new doubts are settled.
+                Some(_) => self.replicas[slot].is_commit_requested = false,
+            }
         }
         let compared = self.phase.comparison().map(|comparison| comparison.participants());
         if compared.is_some_and(|compared| compared.contains(slot)) {

@@ -836,6 +836,22 @@ fn tear_write(world: &mut World, d: usize, block: u32) {
     come_back(world, 0, d);
 }
 
+#[test]
+fn member_that_tears_a_write_during_a_deferred_admission_is_admitted_later() {
+    let mut world = written(Planted::Nothing);
+    eject(&mut world, C);
+    come_back(&mut world, 0, C);
+    world.run_until("proposed", |world| world.proposes_admission(0, C));
+    world.meta.down = true;
+    tear_write(&mut world, C, BLOCK);
+    run_for(&mut world, Duration::from_millis(100));
+    // Meta keeps the members, and consumes an epoch (rule T3).
+    world.meta.configs[0].epoch.0 += 1;
+    world.meta.down = false;
+    check_healed(&mut world, 0);
+    assert!(is_in_sync(&world, C));
+}
+
 /// The only replica moves from a to b, and meta goes down while the admission of b is proposed.
 fn admission_of_only_replica_in_flight() -> World {
     let mut world = single_replica();

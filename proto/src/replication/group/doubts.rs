@@ -173,12 +173,16 @@ impl Group {
             true => own.reported.clone(),
             false => Doubts::default(),
         };
+        let has_asked_for_mark = matches!(own.sent, DoubtUpdate::LostCommits | DoubtUpdate::DeviceReverted);
         if !own.take_response(doubts) {
             return;
         }
         let is_new_mark = doubts.has_lost_commits && !handled.has_lost_commits;
         let is_reverted = is_new_mark && !cx.has_bug(Planted::LostCommitsTrusted);
-        if is_reverted && !std::mem::replace(&mut own.is_reverted, true) {
+        // Any other mark during a refill may stand for a second loss, which has undone the copies so far.
+        let is_known = own.is_reverted && has_asked_for_mark;
+        if is_reverted && !is_known {
+            own.is_reverted = true;
             self.member_lost_commits(cx, slot);
         }
         for write in &doubts.writes {

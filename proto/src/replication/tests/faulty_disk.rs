@@ -12,7 +12,7 @@ use crate::doubt::{Doubt, DoubtUpdate, Doubts};
 use crate::ids::{ChunkIndex, CommitSeq, GroupIndex, Layer, Seq, Version};
 use crate::message::Message;
 use crate::planted::{BUILT_IN, Planted};
-use crate::replication::{Event, GroupPhase, ReplicationLimits, WaitCause};
+use crate::replication::{Event, GroupPhase, Pace, ReplicationLimits, WaitCause};
 use crate::units::BlockRange;
 
 const A: usize = 0;
@@ -178,6 +178,28 @@ fn holder_tells_a_device_of_its_lost_commits_even_after_its_ejection() {
         check_healed(&mut world, 0);
         assert!(!world.devices[B].is_revert_reported);
     }
+}
+
+#[test]
+fn second_mark_during_a_refill_starts_the_refill_again() {
+    let mut world = written(Planted::Nothing);
+    let image = world.devices[A].blocks.clone();
+    write(&mut world, 0, BLOCK, 1);
+    while world.deliver_any() {}
+    // The refill compares all blocks, and then waits for the copy of this one.
+    world.rot(A, 5);
+    world.pace(0, Pace::Paused);
+    for image in [world.devices[A].blocks.clone(), image] {
+        world.crash(A);
+        // The count of commits is not lower, so only the mark shows the loss.
+        world.devices[A].blocks = image;
+        world.devices[A].mark_lost_commits();
+        come_back(&mut world, 0, A);
+        run_for(&mut world, Duration::from_millis(100));
+    }
+    world.pace(0, Pace::Unlimited);
+    check_healed(&mut world, 0);
+    assert_eq!(value(&world, A), value(&world, B));
 }
 
 #[test]

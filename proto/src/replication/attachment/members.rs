@@ -152,7 +152,7 @@ pub(crate) struct Member {
     pub(crate) commit: CommitSeq,
     /// The device's last start, from its last `Hello`.
     pub(crate) start: Option<DeviceStart>,
-    /// True if this client has seen the device lose commits. It has then used some numbers twice (rule FD2).
+    /// True if this client knows that the device has lost commits. It has then used some numbers twice (rule FD2).
     has_lost_before: bool,
     /// True if the device has yet to respond to a `Join` that tells it of that loss (rule FD3).
     pub(crate) has_unreported_loss: bool,
@@ -522,7 +522,11 @@ impl Coordinator {
     /// Records the commits that the metadata servers knew of at the grant. Each device checks its own (rule FD3).
     pub(super) fn set_known_commits(&mut self, commits: &[(DeviceId, CommitSeq)]) {
         for (device, commit) in commits {
-            for (group, slot) in self.cx.members.find(*device).map_or(Vec::new(), |m| self.groups_of(m)) {
+            let Some(m) = self.cx.members.find(*device) else {
+                continue;
+            };
+            self.cx.members[m].has_lost_before |= *commit == CommitSeq::UNPROVABLE;
+            for (group, slot) in self.groups_of(m) {
                 self.groups[group].set_known_commit(slot, *commit);
             }
         }

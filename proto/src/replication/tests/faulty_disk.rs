@@ -145,6 +145,26 @@ fn known_commit_in_grant_blocks_reads_from_a_rolled_back_disk_for_later_holders_
 }
 
 #[test]
+fn holder_distrusts_each_restart_of_a_device_whose_loss_is_in_the_grant() {
+    let mut world = written(Planted::Nothing);
+    world.abandon(0);
+    let h = world.attach();
+    let known = vec![(world.devices[A].id, CommitSeq::UNPROVABLE)];
+    world.tell(h, Event::KnownCommits(known));
+    [A, B, C].into_iter().for_each(|d| world.connect(h, d));
+    check_healed(&mut world, h);
+    let image = world.devices[A].blocks.clone();
+    write(&mut world, h, BLOCK, 1);
+    while world.deliver_any() {}
+    world.crash(A);
+    // An image from before the first loss has no marks, and its count of commits need not be lower.
+    world.devices[A].blocks = image;
+    come_back(&mut world, h, A);
+    world.run_until("refilled", |world| value(world, A) == value(world, B));
+    check_healed(&mut world, h);
+}
+
+#[test]
 fn holder_that_sees_lost_commits_records_them_for_later_holders() {
     let mut world = written(Planted::Nothing);
     world.disconnect(0, C);

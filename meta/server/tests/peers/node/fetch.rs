@@ -88,7 +88,7 @@ impl Pair {
             panic!("{answer:?}")
         };
         assert_eq!(hello.features & features::FETCH, features::FETCH);
-        hello.recovered
+        hello.start.recovered
     }
 
     pub(super) async fn stop(self) {

@@ -72,6 +72,9 @@ pub(crate) struct Members {
     by_device: BTreeMap<DeviceId, MemberId>,
     /// True if devices were added since the driver was last notified.
     pub(super) have_changed: bool,
+    /// The devices that a group has just found to have lost commits, which their other groups have yet to learn (rule
+    /// FD14).
+    pub(crate) behind_watermark: Vec<MemberId>,
     /// Device pairs (source, target) for which a direct device-to-device copy failed to connect, with the time at which
     /// to retry.
     unreachable_pairs: BTreeMap<(MemberId, MemberId), Time>,
@@ -482,6 +485,16 @@ impl Coordinator {
     pub(super) fn handle_lost_commits(&mut self, m: MemberId) {
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_reverted(&mut self.cx, slot);
+        }
+    }
+
+    /// Passes on to all groups of a device that one of them has found it behind a watermark. A disk loses its last
+    /// commits for all its replicas at once (rule FD14).
+    pub(super) fn share_watermark_findings(&mut self) {
+        while let Some(m) = self.cx.members.behind_watermark.pop() {
+            for (group, slot) in self.groups_of(m) {
+                self.groups[group].distrust_unless_served(&mut self.cx, slot);
+            }
         }
     }
 

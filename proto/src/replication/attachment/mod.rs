@@ -299,6 +299,7 @@ impl Coordinator {
         self.follow_policy();
         while let Some(g) = self.cx.touched.pop_first() {
             self.groups[g].catch_up(&mut self.cx);
+            self.share_watermark_findings();
         }
         self.renew_after_waits();
         self.check_ready();

@@ -430,14 +430,26 @@ impl Group {
     /// Treats `members` as having lost commits, and starts the comparison again (rule FD14).
     pub(super) fn distrust_behind_watermark(&mut self, cx: &mut Context, members: SlotMask) {
         for slot in members.iter() {
-            let (group, device) = (self.index, cx.members[self.member_at(slot)].device);
+            let m = self.member_at(slot);
+            let (group, device) = (self.index, cx.members[m].device);
             cx.notice(Notice::BehindWatermark { group, device });
-            self.member_reverted(cx, slot);
-            self.join(cx, slot);
+            cx.members.behind_watermark.push(m);
+            self.distrust_unless_served(cx, slot);
         }
-        // These reads may have counted the members' responses.
+    }
+
+    /// Treats the in-sync member in `slot` as having lost commits, because some group has found its device behind a
+    /// watermark (rule FD14). A served group has compared all its members, so it has no use for that.
+    pub(crate) fn distrust_unless_served(&mut self, cx: &mut Context, slot: Slot) {
+        if self.phase.is_serving() || !self.in_sync.minus(self.reverted()).contains(slot) {
+            return;
+        }
+        self.member_reverted(cx, slot);
+        self.join(cx, slot);
+        // These reads may have counted the member's responses.
         self.queue_early_reads();
         self.reconcile_lost(cx);
+        self.touch(cx);
     }
 
     /// Returns true if the joining member `target` has a write that all in-sync members once had, and that the group has

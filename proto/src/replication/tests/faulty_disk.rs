@@ -820,6 +820,21 @@ fn watermark_of_another_member_reveals_lost_commits() {
 }
 
 #[test]
+fn watermark_in_one_group_makes_the_others_wait_too() {
+    let (mut world, h) = reverted_below_a_watermark(Planted::Nothing);
+    // The second group has no evidence of its own. Without meta it can't eject b before the first has found the loss.
+    world.meta.down = true;
+    run_for(&mut world, usual().eject_after * 5);
+    world.meta.down = false;
+    world.run_until("all wait", |world| world.status(h).iter().all(|it| it.wait.is_some()));
+    let wait = world.status(h).remove(1).wait.unwrap();
+    assert_eq!(wait.cause, WaitCause::LostCommits);
+    assert_eq!(wait.awaited, [world.devices[B].id]);
+    come_back(&mut world, h, B);
+    check_healed(&mut world, h);
+}
+
+#[test]
 fn holder_stops_if_a_member_has_writes_that_it_has_forgotten() {
     for (planted, newest, stable, is_fenced) in [
         (Planted::Nothing, 0, 0, false),

@@ -112,11 +112,9 @@ impl Group {
         if self.stable == Version::ZERO {
             self.compared_above = above;
         }
-        // A group whose wait was ended may have rolled a member back below its own watermark (rule FD8). Until the
-        // group has been served again, some member is missing or has doubts.
-        let has_doubts = |slot: Slot| !self.replicas[slot].doubts.writes().is_empty();
-        let is_unsettled = participants != self.in_sync || participants.iter().any(has_doubts);
-        let is_outdated = is_unsettled && above.generation() <= cx.views.lineage.views.rewritten;
+        // Blocks may have changed below such a watermark. The end of a wait may have rolled a member back (rule FD8),
+        // and a faulty disk may have lost the copies of a flattening, which have the lowest version (rule 30).
+        let is_outdated = above.generation() <= cx.views.lineage.views.rewritten;
         let above = if is_outdated { floor } else { above.max(floor) };
         self.phase = Phase::Comparing(Comparison {
             id,

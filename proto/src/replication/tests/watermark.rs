@@ -164,6 +164,21 @@ fn a_member_that_has_missed_a_flattening_lists_all(limits: ReplicationLimits) {
     assert_equal(&world);
 }
 
+#[test]
+fn in_sync_member_that_has_lost_a_flattening_is_repaired_at_attach() {
+    let mut world = settled();
+    for d in 0..2 {
+        let (key, held) = world.devices[d].blocks.iter().next().unwrap();
+        let (key, mut held) = (*key, held.clone());
+        (held.state.version, held.state.content) = (Version::OF_ORIGIN, Content::Zero);
+        world.devices[d].blocks.insert((key.0, key.1, 50), held);
+    }
+    world.meta.lineage.views.rewritten = world.meta.generation;
+    world.abandon(0);
+    take_over(&mut world);
+    assert_equal(&world);
+}
+
 /// Member 2 joins, gets a write and no replica, and its holder dies.
 fn a_joining_member_keeps_its_own_watermark(limits: ReplicationLimits) {
     let mut world = with_one_ejected(limits);

@@ -134,6 +134,15 @@ fn lacking_writes(replica: &Replica) -> impl Iterator<Item = Doubt> {
     writes.filter(move |write| replica.dirty.intersects_any(write.range, |_| true))
 }
 
+/// Returns true if the write `version` is in a committed snapshot of its own generation. Such a snapshot has waited for
+/// all its writes (rules V9 and V10). A write of an earlier generation may have been open when its holder died.
+fn is_confirmed_by_snapshot(cx: &Context, version: Version) -> bool {
+    let (table, generation) = (&cx.views.table, version.generation());
+    let cut = || table.committed_cut(table.view_of_version(version)?);
+    // Meta has a member start empty if the volume may have given up writes of its snapshots (rule T3).
+    generation > cx.views.lineage.views.rewritten && cut().is_some_and(|cut| cut.generation() == generation)
+}
+
 impl Group {
     /// Records the commit of the device in `slot` that the metadata servers knew of at the grant.
     pub(crate) fn set_known_commit(&mut self, slot: Slot, commit: CommitSeq) {
@@ -452,12 +461,12 @@ impl Group {
         self.touch(cx);
     }
 
-    /// Returns true if the joining member `target` has a write that all in-sync members once had, and that the group has
+    /// Returns true if the joining member `target` has a write that is known to be acknowledged, and that the group has
     /// lost since (rule FD9). `own` is its version of a block of which the group has only an older one.
     pub(super) fn proves_loss(&self, cx: &Context, target: Slot, own: Version) -> bool {
         let replica = &self.replicas[target];
         replica.role == Role::Joining
-            && own <= replica.stable
+            && (own <= replica.stable || is_confirmed_by_snapshot(cx, own))
             && !self.may_have_given_up(cx, own)
             && !cx.has_bug(Planted::NewerReplicaOverwritten)
     }

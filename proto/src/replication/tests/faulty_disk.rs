@@ -349,6 +349,27 @@ fn late_member_with_newer_data_is_detected_in_the_generation_of_a_flatten() {
     assert_eq!(value(&world, B), newest);
 }
 
+#[test]
+fn late_member_without_a_watermark_is_kept_if_its_write_is_in_a_snapshot() {
+    let mut world = written(Planted::Nothing);
+    eject(&mut world, C);
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    write(&mut world, 0, BLOCK, 1);
+    world.close_head(None);
+    world.run_until("ready", |world| world.reply().is_some());
+    world.commit().unwrap();
+    world.abandon(0);
+    [A, B].into_iter().for_each(|d| world.crash(d));
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    [A, C].into_iter().for_each(|d| world.restart(d));
+    let newest = value(&world, B);
+    let h = attach(&mut world);
+    world.run_until("b is ejected", |world| is_served(world, h) && !is_in_sync(world, B));
+    come_back(&mut world, h, B);
+    assert_eq!(world.run_until_wait(h).cause, WaitCause::NewerReplica);
+    assert_eq!(value(&world, B), newest);
+}
+
 /// a and b acknowledge a write that c misses. All crash, the write is corrupted on a, and b stays down.
 fn corrupted_last_commit(planted: Planted) -> (World, usize) {
     let mut world = written(planted);

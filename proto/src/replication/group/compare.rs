@@ -344,6 +344,7 @@ impl Group {
             reconcile.chunk = segment.range.chunk();
             let above = reconcile.above;
             let reverted = self.behind_watermark(cx, participants, &segment, above);
+            let reverted = reverted.or(self.with_undone_write(cx, participants, &segment, above));
             if !reverted.is_empty() {
                 return self.distrust_behind_watermark(cx, reverted);
             }

@@ -423,6 +423,39 @@ impl Group {
         listed().filter(has_lost).map(|(slot, _)| slot).collect()
     }
 
+    /// Returns the compared members that have lost the resync which had undone one of their writes (rule FD14): another
+    /// member lacks that write, although its watermark is of a later generation. They have listed `segment`, and no
+    /// intact block up to the version `above`.
+    pub(super) fn with_undone_write(
+        &self,
+        cx: &Context,
+        compared: SlotMask,
+        segment: &Segment,
+        above: Version,
+    ) -> SlotMask {
+        let listed = || compared.iter().zip(&segment.states);
+        let is_unsound = |(slot, state): (Slot, &BlockState)| {
+            let replica = &self.replicas[slot];
+            state.content == Content::Damaged
+                || may_lack_any_block(replica)
+                || replica.doubts.has_write_above(segment.range, Version::ZERO)
+        };
+        if listed().any(is_unsound) || cx.has_bug(Planted::WatermarkGapIgnored) {
+            return SlotMask::NONE;
+        }
+        let is_undone = |version: Version| {
+            let is_witness = |(slot, state): (Slot, &BlockState)| {
+                state.version < version && version.generation() < self.replicas[slot].stable.generation()
+            };
+            version > above.max(Version::OF_ORIGIN) && listed().any(is_witness) && !self.may_have_given_up(cx, version)
+        };
+        // A write below the member's own watermark is evidence against the others instead.
+        let has_undone = |(slot, state): &(Slot, &BlockState)| {
+            state.version > self.replicas[*slot].stable && is_undone(state.version)
+        };
+        listed().filter(has_undone).map(|(slot, _)| slot).collect()
+    }
+
     /// Returns true if the newest write of one of `members` is below another's watermark, some member is missing, and the
     /// comparison has yet to show whether commits were lost (rule FD14).
     pub(super) fn may_be_behind_watermark(&self, cx: &Context, members: SlotMask) -> bool {

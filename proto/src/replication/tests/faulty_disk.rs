@@ -856,6 +856,30 @@ fn watermark_in_one_group_makes_the_others_wait_too() {
 }
 
 #[test]
+fn member_that_has_lost_its_resync_does_not_bring_back_an_undone_write() {
+    let mut world = power_cut(Planted::Nothing, &[A], &[]);
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    let acknowledged = value(&world, B);
+    assert_ne!(value(&world, A), acknowledged);
+    [B, C].into_iter().for_each(|d| world.restart(d));
+    let h = attach(&mut world);
+    world.run_until("a is ejected", |world| is_served(world, h) && !is_in_sync(world, A));
+    come_back(&mut world, h, A);
+    world.run_until("a is in sync", |world| is_in_sync(world, A) && world.is_complete(h));
+    // This write gives the members a watermark of the new generation.
+    write(&mut world, h, 7, 1);
+    while world.deliver_any() {}
+    world.abandon(h);
+    world.crash(A);
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    world.restart(A);
+    let h = attach(&mut world);
+    world.run_until("served", |world| is_served(world, h));
+    check_healed(&mut world, h);
+    assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
+}
+
+#[test]
 fn holder_stops_if_a_member_has_writes_that_it_has_forgotten() {
     for (planted, newest, stable, is_fenced) in [
         (Planted::Nothing, 0, 0, false),

@@ -462,11 +462,13 @@ impl Group {
         if self.in_sync.minus(members).is_empty() || self.phase.comparison().is_some_and(|it| it.is_merged()) {
             return false;
         }
-        let replicas = || members.iter().map(|slot| &self.replicas[slot]);
+        let replicas = |slots: SlotMask| slots.iter().map(|slot| &self.replicas[slot]);
+        // A member that is too slow for a read has reported its watermark all the same.
+        let known = members.or(self.joined().and(self.in_sync));
         // The first watermark of a generation has the number zero, and names no write.
-        let stable_writes = replicas().map(|it| it.stable.min(it.newest));
+        let stable_writes = replicas(known).map(|it| it.stable.min(it.newest));
         let proven = stable_writes.filter(|it| it.seq().get() > 0).max().unwrap_or_default();
-        !self.may_have_given_up(cx, proven) && replicas().any(|it| it.newest < proven)
+        !self.may_have_given_up(cx, proven) && replicas(members).any(|it| it.newest < proven)
     }
 
     /// Treats `members` as having lost commits, and starts the comparison again (rule FD14).

@@ -841,6 +841,31 @@ fn watermark_of_another_member_reveals_lost_commits() {
 }
 
 #[test]
+fn early_read_heeds_the_watermark_of_a_member_that_is_too_slow_for_it() {
+    let mut world = written(Planted::Nothing);
+    eject(&mut world, C);
+    let image = (world.devices[A].blocks.clone(), world.devices[A].commit);
+    // The second write tells the members that the first one is stable.
+    [BLOCK, 7].into_iter().for_each(|block| write(&mut world, 0, block, 1));
+    let newest = value(&world, B);
+    world.abandon(0);
+    world.crash(A);
+    (world.devices[A].blocks, world.devices[A].commit) = image;
+    world.restart(A);
+    let h = attach(&mut world);
+    let count_joined = |world: &World| world.status(h)[0].members.iter().filter(|it| it.joined).count();
+    world.run_until("a and b have joined", |world| count_joined(world) == 2);
+    world.frozen = Some(B);
+    world.read(h, range(BLOCK, 1));
+    run_for(&mut world, usual().early_after + usual().reconcile_timeout * 2);
+    world.frozen = None;
+    come_back(&mut world, h, C);
+    world.run_until("c is in sync", |world| is_in_sync(world, C));
+    check_healed(&mut world, h);
+    assert_eq!([A, B, C].map(|d| value(&world, d)), [newest; 3]);
+}
+
+#[test]
 fn watermark_in_one_group_makes_the_others_wait_too() {
     let (mut world, h) = reverted_below_a_watermark(Planted::Nothing);
     // The second group has no evidence of its own. Without meta it can't eject b before the first has found the loss.

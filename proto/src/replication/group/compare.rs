@@ -38,6 +38,9 @@ pub(super) struct Comparison {
     /// (rule 30). The exception is blocks copied into a clone from its parent snapshot: these may be missing, because
     /// the parent still provides them.
     above: Version,
+    /// Intact writes up to this version are not copied, even if they are listed. A faulty disk may have brought back
+    /// writes that a rollback had removed, and they must not replace the content of the other members.
+    settled: Version,
     /// Version of the last write issued before the replica comparison started. Used to recognize the writes that
     /// started during the comparison, which have higher versions.
     cut: Version,
@@ -60,6 +63,13 @@ impl Comparison {
     /// Returns the chunk that is currently being compared.
     pub(super) fn chunk(&self) -> ChunkIndex {
         self.chunk
+    }
+
+    /// Returns true if `segment` has no damage, and its newest version is a write up to [`settled`](Self::settled).
+    fn is_settled(&self, segment: &Segment) -> bool {
+        let states = &segment.states[..self.slots.len()];
+        let is_old = |state: &BlockState| state.version <= self.settled && state.content != Content::Damaged;
+        states.iter().all(is_old) && states.iter().any(|state| state.version > Version::OF_ORIGIN)
     }
 
     /// Returns the members being compared.
@@ -115,11 +125,16 @@ impl Group {
         // Blocks may have changed below such a watermark. The end of a wait may have rolled a member back (rule FD8),
         // and a faulty disk may have lost the copies of a flattening, which have the lowest version (rule 30).
         let is_outdated = above.generation() <= cx.views.lineage.views.rewritten;
+        // Until a group whose wait was ended has been served again, some member is missing or has doubts.
+        let has_doubts = |slot: Slot| !self.replicas[slot].doubts.writes().is_empty();
+        let is_unsettled = participants != self.in_sync || participants.iter().any(has_doubts);
+        let settled = if is_unsettled { Version::ZERO } else { above };
         let above = if is_outdated { floor } else { above.max(floor) };
         self.phase = Phase::Comparing(Comparison {
             id,
             slots: participants.iter().collect(),
             above,
+            settled,
             cut: self.last_version(cx),
             had_open_writes: !self.io.open_writes.is_empty(),
             streams: participants.iter().map(|_| ListStream::new()).collect(),
@@ -342,6 +357,9 @@ impl Group {
                 break;
             };
             reconcile.chunk = segment.range.chunk();
+            if reconcile.is_settled(&segment) {
+                continue;
+            }
             let above = reconcile.above;
             let reverted = self.behind_watermark(cx, participants, &segment, above);
             let reverted = reverted.or(self.with_undone_write(cx, participants, &segment, above));

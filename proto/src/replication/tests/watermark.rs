@@ -179,6 +179,18 @@ fn in_sync_member_that_has_lost_a_flattening_is_repaired_at_attach() {
     assert_equal(&world);
 }
 
+#[test]
+fn write_that_returns_below_the_watermark_is_not_copied_to_the_others() {
+    let mut world = settled();
+    let (key, held) = world.devices[2].blocks.iter().nth(5).unwrap();
+    let (key, held) = ((key.0, key.1, 50), held.clone());
+    world.devices[2].blocks.insert(key, held);
+    world.meta.lineage.views.rewritten = world.meta.generation;
+    world.abandon(0);
+    take_over(&mut world);
+    assert!(!world.devices[0].blocks.contains_key(&key));
+}
+
 /// Member 2 joins, gets a write and no replica, and its holder dies.
 fn a_joining_member_keeps_its_own_watermark(limits: ReplicationLimits) {
     let mut world = with_one_ejected(limits);

@@ -2,7 +2,7 @@
 
 use super::rules::Rule;
 use super::search::Scope;
-use super::world::{A, FIRST, Power, Step, Version, World};
+use super::world::{A, Content, FIRST, Power, Step, Version, World};
 use crate::model::state::Set;
 
 /// The state of the model's single block on one device. A loss marker (rule 37) is modelled as a damaged block.
@@ -10,17 +10,29 @@ use crate::model::state::Set;
 pub(super) struct Block {
     pub(super) version: Version,
     pub(super) is_damaged: bool,
+    /// The data. Holders and devices compare only versions, and rely on rule 1 for the data to be equal too.
+    pub(super) content: Content,
 }
 
 impl Block {
-    pub(super) fn intact(version: Version) -> Block {
-        let is_damaged = false;
-        Block { version, is_damaged }
+    pub(super) fn intact(version: Version, content: Content) -> Block {
+        Block {
+            version,
+            is_damaged: false,
+            content,
+        }
     }
 
-    pub(super) fn damaged(version: Version) -> Block {
-        let is_damaged = true;
-        Block { version, is_damaged }
+    pub(super) fn damaged(self) -> Block {
+        Block {
+            is_damaged: true,
+            ..self
+        }
+    }
+
+    /// Returns true if this block and `other` are equal, apart from their data.
+    pub(super) fn looks_like(self, other: Block) -> bool {
+        (self.version, self.is_damaged) == (other.version, other.is_damaged)
     }
 
     /// Returns true if a device that has `other` applies a write or repair copy of this block (rules 13 and 36).
@@ -48,7 +60,7 @@ impl Disk {
     pub(super) fn filled() -> Disk {
         Disk {
             has_replica: true,
-            block: Block::intact(FIRST),
+            block: Block::intact(FIRST, FIRST),
             watermark: FIRST,
             ..Disk::default()
         }
@@ -64,7 +76,7 @@ pub(super) struct Faulty {
     /// if the batch is damaged.
     before_last_batch: Option<Block>,
     /// The state to which the disk may revert.
-    earlier: Option<Disk>,
+    pub(super) earlier: Option<Disk>,
     /// Whether meta can detect that the device has lost commits: the device has started, since meta last checked it,
     /// with a lower commit count than meta has recorded. The holder's grant carries the same recorded count. A count
     /// that meta has learnt after the grant is treated as unknown.
@@ -91,8 +103,8 @@ impl World {
             steps.extend(faulty.before_last_batch.map(|_| Step::CorruptPage));
         }
         match faulty.earlier {
-            None if faulty.reverts_left > 0 => steps.push(Step::SnapshotDisk),
-            None => {}
+            _ if faulty.reverts_left == 0 => {}
+            None => steps.push(Step::SnapshotDisk),
             Some(_) => steps.extend([true, false].map(|is_below_meta| Step::Revert { is_below_meta })),
         }
         if faulty.is_below_meta {
@@ -130,7 +142,7 @@ impl World {
         let records_doubt = self.obeys(Rule::RecordDoubt);
         self.note_commit(device, None);
         let disk = self.disk_mut(device);
-        disk.block = if keeps_old { old } else { Block::damaged(version) };
+        disk.block = if keeps_old { old } else { disk.block.damaged() };
         if records_doubt && keeps_old {
             disk.doubt = disk.doubt.max(version);
         }
@@ -186,11 +198,19 @@ impl World {
 
     pub(super) fn revert(&mut self, is_below_meta: bool) {
         self.faulty.reverts_left -= 1;
+        self.restore_disk(is_below_meta);
+    }
+
+    pub(super) fn restore_disk(&mut self, is_below_meta: bool) {
         *self.disk_mut(A) = self.faulty.earlier.take().expect("a state is remembered");
         self.faulty.before_last_batch = None;
         self.faulty.is_below_meta |= is_below_meta;
         self.holder.sees_loss |= std::mem::take(&mut self.holder.has_seen_commits);
-        self.watch.reverted(self.faulty.is_below_meta, self.holder.sees_loss);
+        self.watch.reverted(
+            self.faulty.is_below_meta,
+            self.holder.sees_loss,
+            self.is_loss_on_record(),
+        );
         self.leave(A);
     }
 

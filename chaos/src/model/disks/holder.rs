@@ -8,7 +8,7 @@
 use super::device::Block;
 use super::promises::Harm;
 use super::rules::Rule;
-use super::world::{A, ALL, Power, Step, Version, World};
+use super::world::{A, ALL, Content, Power, Step, Version, World};
 use crate::model::state::{Set, WRITE_QUORUM};
 
 /// The reason why a group waits for a missing device or an operator (rule FD8).
@@ -45,14 +45,18 @@ pub(super) struct Holder {
     /// The open write, whose version is the last one issued, and the devices that have responded to it.
     pub(super) open: Option<Purpose>,
     pub(super) durable: Set,
+    /// The data of the open write.
+    content: Content,
+    /// The holder's own watermark. Only rule FD15 reads it, so it is recorded only if the holder's VM may be reverted.
+    pub(super) stable: Version,
     /// One bit for each [`Cause`] whose wait meta has ended. The bits are cleared when the connected devices or the
     /// damage change, because that starts a new wait.
     pub(super) ended: u8,
     /// Whether ending a wait may have discarded writes of this holder's own generation. A resync copy can't undo such
     /// writes on a returning device (rule 21).
     has_dropped_writes: bool,
-    /// Whether the group has continued without writes that this holder has issued. The holder then takes no further
-    /// step, and a new generation must take over (rule FD8).
+    /// Whether the group has continued without writes that this holder has issued (rule FD8), or the holder has fenced
+    /// itself (rule FD15). The holder then takes no further step, and a new generation must take over.
     pub(super) must_renew: bool,
     /// Whether the faulty device `a` has responded to this holder since its disk was saved for a revert. If so, the
     /// holder will notice the revert.
@@ -81,9 +85,9 @@ enum Comparison {
     Incomplete,
     /// The group waits for this cause. Meanwhile nothing is copied, admitted, ejected or read.
     Waits(Cause),
-    /// The newest version is damaged and was never acknowledged. The holder must replace it by writing back the content
-    /// of the given older version (rule FD6).
-    WriteBack(Version),
+    /// The newest version is damaged and was never acknowledged. The holder must replace it by writing back the given
+    /// older content (rule FD6).
+    WriteBack(Content),
     /// The `compared` members must all get `base`, which is a loss marker if it is damaged.
     Base {
         compared: Set,
@@ -93,16 +97,16 @@ enum Comparison {
 }
 
 impl World {
-    fn present(&self) -> Set {
+    pub(super) fn present(&self) -> Set {
         self.holder.joined.and(self.in_sync)
     }
 
-    fn is_member_missing(&self) -> bool {
+    pub(super) fn is_member_missing(&self) -> bool {
         self.present() != self.in_sync
     }
 
     /// Returns `S(I)`, the number of in-sync members that an attachment must seal.
-    fn seal_quorum(&self) -> usize {
+    pub(super) fn seal_quorum(&self) -> usize {
         self.in_sync.len() + 1 - WRITE_QUORUM
     }
 
@@ -110,7 +114,7 @@ impl World {
         self.holder.ended & 1 << cause as u8 != 0
     }
 
-    fn is_distrusted(&self, device: u8) -> bool {
+    pub(super) fn is_distrusted(&self, device: u8) -> bool {
         self.disk(device).is_marked || (device == A && self.holder.sees_loss)
     }
 
@@ -122,28 +126,36 @@ impl World {
         devices.iter().map(|device| self.disk(device).block)
     }
 
-    fn watermarks(&self, devices: Set) -> impl Iterator<Item = Version> {
+    pub(super) fn watermarks(&self, devices: Set) -> impl Iterator<Item = Version> {
         devices.iter().map(|device| self.disk(device).watermark)
     }
 
-    /// Chooses the members that count (rule FD4), and finds their base and any undecided write (rule FD5).
-    fn compare(&self) -> Comparison {
+    /// Chooses the members that count (rule FD4), or returns why there is no comparison.
+    fn compared(&self) -> Result<Set, Comparison> {
         let present = self.present();
         if present.len() < self.seal_quorum() {
-            return Comparison::Incomplete;
+            return Err(Comparison::Incomplete);
         }
         let witnesses = present.filter(|device| !self.is_distrusted(device) || !self.obeys(Rule::NoWitness));
         let is_enough = witnesses.len() >= self.seal_quorum();
         if !is_enough && self.is_member_missing() && !self.has_ended(Cause::LostCommits) {
-            return Comparison::Waits(Cause::LostCommits);
+            return Err(Comparison::Waits(Cause::LostCommits));
         }
-        let compared = match is_enough && self.obeys(Rule::Refill) {
-            true => witnesses,
-            false => present,
+        match is_enough && self.obeys(Rule::Refill) {
+            true => Ok(witnesses),
+            false => Ok(present),
+        }
+    }
+
+    /// Finds the base of the compared members, and any undecided write (rule FD5).
+    fn compare(&self) -> Comparison {
+        let compared = match self.compared() {
+            Ok(compared) => compared,
+            Err(result) => return result,
         };
         let base = self
             .blocks(compared)
-            .reduce(|best, block| if block.supersedes(best) { block } else { best });
+            .max_by_key(|block| (block.version, !block.is_damaged, block.content));
         let base = base.expect("some member is compared");
         let may_wait = self.is_member_missing() && !self.has_ended(Cause::UndecidedWrites);
         if base.is_damaged
@@ -177,7 +189,7 @@ impl World {
             disk.block.version < newest && (disk.doubt < newest || self.obeys(Rule::TornWitness))
         });
         let intact = self.blocks(older).filter(|block| !block.is_damaged).max()?;
-        (older.len() >= self.seal_quorum()).then_some(Comparison::WriteBack(intact.version))
+        (older.len() >= self.seal_quorum()).then_some(Comparison::WriteBack(intact.content))
     }
 
     /// Returns the block that the holder copies to devices that lack it, or `None` if the holder can't tell yet.
@@ -232,8 +244,13 @@ impl World {
     fn early_steps(&self, steps: &mut Vec<Step>) {
         let is_idle = self.holder.open.is_none();
         let may_write = is_idle && self.issued < self.issued_max;
+        let behind = self
+            .compared()
+            .map_or(Set::NONE, |compared| self.behind_watermark(compared));
+        steps.extend((!behind.is_empty()).then_some(Step::Distrust(behind)));
         let (compared, base, is_undecided) = match self.compare() {
             Comparison::Incomplete => return,
+            Comparison::Waits(_) | Comparison::WriteBack(_) if !behind.is_empty() => return,
             Comparison::Waits(cause) => return steps.push(self.end_of(cause)),
             Comparison::WriteBack(_) => {
                 return steps.extend((is_idle && self.issued <= self.issued_max).then_some(Step::WriteBack));
@@ -244,13 +261,19 @@ impl World {
                 is_undecided,
             } => (compared, base, is_undecided),
         };
+        if !behind.is_empty() && !self.may_read_before_proof() {
+            return;
+        }
         steps.extend(is_undecided.then(|| self.end_of(Cause::UndecidedWrites)));
         let has_quorum = self.present().len() >= WRITE_QUORUM;
         let is_readable = !base.is_damaged && (!is_undecided || !self.obeys(Rule::UndecidedRead));
         if has_quorum && is_readable && is_idle && (may_write || self.is_agreed(compared, base)) {
             steps.push(Step::ReadEarly);
         }
-        let lacking = compared.filter(|device| self.disk(device).block != base);
+        if !behind.is_empty() {
+            return;
+        }
+        let lacking = compared.filter(|device| !self.disk(device).block.looks_like(base));
         if !lacking.is_empty() {
             push_copies(steps, lacking);
         } else if !self.is_member_missing() {
@@ -363,20 +386,28 @@ impl World {
         let has_written = self.holder.has_issued(self.issued);
         self.holder.has_dropped_writes |= has_written && cause != Cause::DamagedBlocks && self.obeys(Rule::Renew);
         if self.obeys(Rule::Rewritten) {
-            self.rewritten = ALL;
+            (self.rewritten, self.given_up) = (ALL, self.holder.inherited);
         }
     }
 
     pub(super) fn attach(&mut self) {
+        self.drop_vm();
         self.holder = Holder::after(self.issued);
         self.watch.holder_died();
     }
 
     pub(super) fn join(&mut self, device: u8) {
+        if self.has_forgotten_writes(device) {
+            self.holder.must_renew = true;
+            return;
+        }
+        if self.vm.ahead.has(device) {
+            self.vm.ahead = Set::NONE;
+        }
         let is_recreated = !self.disk(device).has_replica && self.in_sync.has(device);
         let mut marks = is_recreated && self.disk(device).has_lost_commits && self.obeys(Rule::MarkCreated);
         if device == A {
-            marks |= self.faulty.is_below_meta && self.obeys(Rule::CheckAtJoin);
+            marks |= self.faulty.is_below_meta && !self.vm.is_reverted && self.obeys(Rule::CheckAtJoin);
             marks |= self.obeys(Rule::HolderMarks) && std::mem::take(&mut self.holder.sees_loss);
             self.watch.faulty_device_joined();
         }
@@ -404,26 +435,26 @@ impl World {
     }
 
     pub(super) fn write(&mut self) {
-        self.issue(Purpose::Guest);
-        self.watch.started_write(self.issued);
+        let content = self.issued + 1 + self.vm.forgotten_writes;
+        self.issue(Purpose::Guest, content);
+        self.watch.started_write(content);
     }
 
     pub(super) fn write_back(&mut self) {
-        let Comparison::WriteBack(version) = self.compare() else {
+        let Comparison::WriteBack(content) = self.compare() else {
             unreachable!("a write-back follows such a comparison");
         };
-        self.issue(Purpose::Repair);
-        self.watch.rewrote(version, self.issued);
+        self.issue(Purpose::Repair, content);
     }
 
-    fn issue(&mut self, purpose: Purpose) {
+    fn issue(&mut self, purpose: Purpose, content: Content) {
         self.issued += 1;
-        self.holder.open = Some(purpose);
+        (self.holder.open, self.holder.content) = (Some(purpose), content);
     }
 
     /// Returns true if an early read needs no write-back (rule 70).
     fn is_agreed(&self, compared: Set, base: Block) -> bool {
-        let are_equal = compared == self.in_sync && self.blocks(compared).all(|block| block == base);
+        let are_equal = compared == self.in_sync && self.blocks(compared).all(|block| block.looks_like(base));
         are_equal || (self.holder.has_issued(base.version) && !self.holder.has_dropped_writes)
     }
 
@@ -432,15 +463,14 @@ impl World {
             unreachable!("an early read has a base");
         };
         if self.is_agreed(compared, base) {
-            return self.watch.returned(base.version);
+            return self.watch.returned(base.content);
         }
-        self.issue(Purpose::EarlyRead);
-        self.watch.rewrote(base.version, self.issued);
+        self.issue(Purpose::EarlyRead, base.content);
         Ok(())
     }
 
     pub(super) fn store_open_write(&mut self, device: u8, power: Power) {
-        if self.store(device, Block::intact(self.issued), false, power) {
+        if self.store(device, Block::intact(self.issued, self.holder.content), false, power) {
             self.holder.durable = self.holder.durable.with(device);
             self.note_complete(device);
         }
@@ -452,9 +482,12 @@ impl World {
             return Ok(());
         }
         self.holder.complete = self.holder.complete.and(std::mem::take(&mut self.holder.durable));
+        let content = std::mem::take(&mut self.holder.content);
         match self.holder.open.take() {
-            Some(Purpose::Guest) => self.watch.acknowledged(self.issued),
-            Some(Purpose::EarlyRead) => self.watch.returned(self.issued)?,
+            // The guest has seen this write complete before, and its later writes may still take effect.
+            Some(_) if self.repeats_earlier_write() => {}
+            Some(Purpose::Guest) => self.watch.acknowledged(content),
+            Some(Purpose::EarlyRead) => self.watch.returned(content)?,
             Some(Purpose::Repair) | None => {}
         }
         Ok(())

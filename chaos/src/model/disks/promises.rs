@@ -4,7 +4,7 @@
 use std::fmt;
 
 use super::holder::{Cause, Holder};
-use super::world::{ALL, FIRST, Power, Step, VERSIONS, Version, World};
+use super::world::{ALL, Content, FIRST, Power, Step, World};
 use crate::model::promises::device_name;
 
 /// Steps within which a holder must complete a read, if nothing else goes wrong.
@@ -49,10 +49,11 @@ impl fmt::Display for Harm {
 /// The observer's record of which results the guest's next read may have.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Watch {
-    /// The content of each version, named by the version of the guest's write. A write-back repeats earlier content.
-    contents: [Version; VERSIONS],
     /// A bit for each content that a read may return: what was last acknowledged or read, and the writes since.
-    allowed: u8,
+    pub(super) allowed: u8,
+    /// A bit for each content that a guest expects which was reverted together with its holder. That guest knows of no
+    /// later write, so it may read these too.
+    remembered: u8,
     /// Whether a read may return an error, because a wait for a missing device has timed out or an operator has
     /// accepted a loss.
     may_fail: bool,
@@ -60,8 +61,10 @@ pub(super) struct Watch {
     /// Whether only the current holder can notice that the disk has reverted, and has not reconnected to the device
     /// yet. If the holder dies now, the revert stays unnoticed.
     depends_on_holder: bool,
-    /// Whether the disk has reverted without meta or a holder being able to notice. From then on only rule FD9 protects
-    /// data.
+    /// Whether meta can't notice that the disk has reverted, but the other members' watermarks show it (rule FD14).
+    pub(super) depends_on_watermark: bool,
+    /// Whether the disk has reverted, and neither meta, a holder nor the watermarks can show that. From then on only
+    /// rule FD9 protects data.
     is_revert_unnoticed: bool,
     /// A holder has reported that the group has lost writes.
     pub(super) is_loss_reported: bool,
@@ -73,40 +76,34 @@ const ANYTHING: u8 = u8::MAX;
 
 impl Watch {
     pub(super) fn new() -> Watch {
-        let mut contents = [0; VERSIONS];
-        contents[usize::from(FIRST)] = FIRST;
         Watch {
-            contents,
             allowed: 1 << FIRST,
+            remembered: 0,
             may_fail: false,
             has_fault: false,
             depends_on_holder: false,
+            depends_on_watermark: false,
             is_revert_unnoticed: false,
             is_loss_reported: false,
         }
     }
 
-    fn allows(&self, version: Version) -> bool {
-        self.allowed & 1 << self.contents[usize::from(version)] != 0
+    fn allows(&self, content: Content) -> bool {
+        self.allowed & 1 << content != 0
     }
 
-    pub(super) fn started_write(&mut self, version: Version) {
-        self.contents[usize::from(version)] = version;
-        self.allowed |= 1 << version;
+    pub(super) fn started_write(&mut self, content: Content) {
+        self.allowed |= 1 << content;
     }
 
-    pub(super) fn rewrote(&mut self, old: Version, new: Version) {
-        self.contents[usize::from(new)] = self.contents[usize::from(old)];
+    pub(super) fn acknowledged(&mut self, content: Content) {
+        (self.allowed, self.remembered, self.may_fail) = (1 << content, 0, false);
     }
 
-    pub(super) fn acknowledged(&mut self, version: Version) {
-        (self.allowed, self.may_fail) = (1 << self.contents[usize::from(version)], false);
-    }
-
-    pub(super) fn returned(&mut self, version: Version) -> Result<(), Harm> {
-        if !self.is_revert_unnoticed {
-            ensure(self.allows(version), Harm::WrongData)?;
-            self.acknowledged(version);
+    pub(super) fn returned(&mut self, content: Content) -> Result<(), Harm> {
+        if !self.is_revert_unnoticed && self.remembered & 1 << content == 0 {
+            ensure(self.allows(content), Harm::WrongData)?;
+            self.acknowledged(content);
         }
         Ok(())
     }
@@ -129,11 +126,26 @@ impl Watch {
     }
 
     /// Records that the faulty disk has reverted to an earlier state. The checks are relaxed if nobody can notice that,
-    /// because neither meta nor the holder has seen a higher commit count.
-    pub(super) fn reverted(&mut self, is_below_meta: bool, is_below_holder: bool) {
+    /// because neither meta nor the holder has seen a higher commit count, and the watermarks show no loss.
+    pub(super) fn reverted(&mut self, is_below_meta: bool, is_below_holder: bool, is_on_record: bool) {
         self.has_fault = true;
         self.depends_on_holder = !is_below_meta && is_below_holder;
-        self.is_revert_unnoticed |= !is_below_meta && !is_below_holder;
+        self.depends_on_watermark = !is_below_meta && is_on_record;
+        self.is_revert_unnoticed |= !is_below_meta && !is_below_holder && !is_on_record;
+    }
+
+    /// Records that the guest has returned, together with its holder, to a state in which it expected the contents
+    /// `expected`. It has forgotten which of them has prevailed, unless a later write has replaced them all.
+    pub(super) fn guest_reverted(&mut self, expected: u8) {
+        self.remembered = expected;
+        if self.allowed & expected != 0 {
+            self.allowed |= expected;
+        }
+    }
+
+    /// Records that the watermarks can't show the revert any more.
+    pub(super) fn record_vanished(&mut self) {
+        self.is_revert_unnoticed |= std::mem::take(&mut self.depends_on_watermark) && !self.depends_on_holder;
     }
 
     pub(super) fn faulty_device_joined(&mut self) {
@@ -141,7 +153,8 @@ impl Watch {
     }
 
     pub(super) fn holder_died(&mut self) {
-        self.is_revert_unnoticed |= std::mem::take(&mut self.depends_on_holder);
+        self.is_revert_unnoticed |= std::mem::take(&mut self.depends_on_holder) && !self.depends_on_watermark;
+        self.remembered = 0;
     }
 
     /// Checks the admission of a member whose data differs from the group's. That is a violation, except for a known
@@ -159,7 +172,7 @@ fn ensure(is_kept: bool, harm: Harm) -> Result<(), Harm> {
 impl World {
     fn has_intact_copy(&self) -> bool {
         let mut blocks = self.disks.iter().map(|disk| disk.block);
-        blocks.any(|block| !block.is_damaged && self.watch.allows(block.version))
+        blocks.any(|block| !block.is_damaged && self.watch.allows(block.content))
     }
 
     pub(super) fn check_failed_read(&self) -> Result<(), Harm> {
@@ -189,6 +202,8 @@ impl World {
         let holder = &self.holder;
         let is_idle = holder.is_served && holder.open.is_none();
         match last {
+            // A reverted holder is meant to stop (rule FD15).
+            _ if self.vm.is_reverted => return Ok(()),
             _ if *holder == Holder::after(self.issued) => {}
             Step::Join(device) if is_idle && self.in_sync.minus(holder.complete).has(device) => {}
             _ => return Ok(()),
@@ -213,6 +228,7 @@ impl World {
             Step::Read(_) | Step::FailRead => Some(1),
             Step::Store(_, Power::Stays) | Step::Copy(_, Power::Stays) => Some(2),
             Step::WriteBack | Step::Admit(_) | Step::Eject(_) | Step::Serve | Step::Compare => Some(3),
+            Step::Distrust(_) => Some(3),
             Step::Attach if must_renew => Some(3),
             Step::TimeOut(_) | Step::AcceptLoss(_) if may_end_waits => Some(4),
             _ => None,

@@ -1,6 +1,6 @@
 //! A switch for each part of the rules for faulty disks.
 
-use super::search::{CORRUPTION, POWER_CUTS, REVERT, SPARE, Scope, TWO_WRITES};
+use super::search::{BEHIND_WATERMARK, CORRUPTION, FORGOTTEN_WRITE, POWER_CUTS, REVERT, SPARE, Scope, TWO_WRITES};
 
 /// Description of a rule.
 pub struct About {
@@ -60,4 +60,8 @@ rules! {
     Renew = "FD8-renew", REVERT, "a holder keeps its generation after a wait has given up its own writes";
     KeepNewer = "FD9", REVERT, "a joining member is overwritten although its watermark proves a loss";
     MarkNewer = "FD9-mark", REVERT, "a newer replica is not marked";
+    BehindWatermark = "FD14", BEHIND_WATERMARK, "a member that is behind another's watermark is only repaired";
+    ReadAwaitsProof = "FD14-read", BEHIND_WATERMARK, "an early read overtakes the proof that a member has lost commits";
+    StopForgetful = "FD15", FORGOTTEN_WRITE, "a holder continues although it has forgotten its own writes";
+    ForgottenWatermark = "FD15-watermark", FORGOTTEN_WRITE, "a holder checks only a member's newest version";
 }

@@ -7,7 +7,7 @@ use cairn_testkit::rng::Rng;
 
 pub use super::promises::Harm;
 use super::rules::Rule;
-use super::world::{Power, Step, World};
+use super::world::{A, ALL, Power, Step, World};
 use crate::model::visited::Visited;
 
 /// Number of steps in a random walk.
@@ -18,12 +18,16 @@ const WALK_STEPS: usize = 120;
 pub struct Scope {
     /// The scope's name in reports.
     pub name: &'static str,
-    /// Number of writes, including write-backs. At most four, so that a set of versions fits into a byte.
+    /// Number of writes, including write-backs. At most four, so that a set of contents fits into a byte.
     pub writes: u8,
     /// Maximum number of times that the faulty disk corrupts the block, or the record page of its last batch.
     pub corruptions: u8,
     /// Maximum number of times that the faulty disk reverts to an earlier state.
     pub reverts: u8,
+    /// Whether the holder's VM may return to a snapshot with memory. Not for scopes with other faults.
+    pub reverts_vm: bool,
+    /// The steps after which the search begins, for faults that matter only far from the start.
+    script: &'static [&'static [Step]],
     /// Whether the faulty device starts as a spare, without a replica.
     pub starts_as_spare: bool,
     /// Whether a new watermark may reach only some of the members.
@@ -38,6 +42,8 @@ pub const POWER_CUTS: Scope = Scope {
     writes: 1,
     corruptions: 0,
     reverts: 0,
+    reverts_vm: false,
+    script: &[],
     starts_as_spare: false,
     splits_watermarks: false,
     states_max: u64::MAX,
@@ -82,8 +88,54 @@ pub const TWO_WRITES: Scope = Scope {
     ..CORRUPTION
 };
 
+/// The steps by which a holder comes to serve the group.
+const SERVE: &[Step] = &[Step::Join(A), Step::Join(1), Step::Join(2), Step::Serve];
+
+/// The steps by which the guest's write reaches `a` and `b`, and is acknowledged.
+const WRITE: &[Step] = &[Step::Write, Step::Store(A, Power::Stays), Step::Store(1, Power::Stays)];
+
+/// The steps by which that write reaches `c` too, and the watermark passes it.
+const STABILIZE: &[Step] = &[Step::Copy(2, Power::Stays), Step::Watermark(ALL)];
+
+/// The scope in which the faulty disk may revert to before a write that the watermarks of all members cover.
+pub const BEHIND_WATERMARK: Scope = Scope {
+    name: "revert below a watermark",
+    writes: 3,
+    script: &[&[Step::SnapshotDisk], SERVE, WRITE, STABILIZE],
+    states_max: 1_000_000,
+    ..REVERT
+};
+
+/// The scope in which the VM of a holder that serves the group may return to a snapshot with memory.
+const VM_REVERT: Scope = Scope {
+    name: "revert of the holder's VM",
+    writes: 3,
+    reverts_vm: true,
+    script: &[SERVE],
+    states_max: 700_000,
+    ..POWER_CUTS
+};
+
+/// Like `VM_REVERT`, with `a` in the VM, and after a write has been acknowledged since the snapshot.
+pub const FORGOTTEN_WRITE: Scope = Scope {
+    name: "revert of the holder's VM after a write",
+    script: &[SERVE, &[Step::SnapshotVm { has_device: true }], WRITE],
+    states_max: 1_000_000,
+    ..VM_REVERT
+};
+
 /// All scopes.
-pub const SCOPES: [Scope; 6] = [POWER_CUTS, CORRUPTION, REVERT, SPARE, CORRUPT_SPARE, TWO_WRITES];
+pub const SCOPES: [Scope; 9] = [
+    POWER_CUTS,
+    CORRUPTION,
+    REVERT,
+    SPARE,
+    CORRUPT_SPARE,
+    TWO_WRITES,
+    BEHIND_WATERMARK,
+    VM_REVERT,
+    FORGOTTEN_WRITE,
+];
 
 /// A sequence of steps that breaks a promise.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,7 +148,10 @@ pub struct Counterexample {
 
 /// Searches the states of `scope`, breadth first. Returns the number of states, and a shortest counterexample.
 pub fn search(scope: Scope, without: Option<Rule>) -> (u64, Option<Counterexample>) {
-    let start = World::new(scope, without);
+    let initial = World::new(scope, without);
+    let script = scope.script.concat();
+    let start = script.iter().try_fold(initial, |world, step| world.after(*step));
+    let start = start.expect("a script breaks no promise");
     let visited = Visited::new();
     visited.insert(start.fingerprint(), start.fingerprint());
     let mut queue = VecDeque::from([start]);
@@ -116,9 +171,10 @@ pub fn search(scope: Scope, without: Option<Rule>) -> (u64, Option<Counterexampl
                     queue.push_back(next);
                 }
                 Err(_) => {
+                    let path = [script, path(start, &visited, parent)].concat();
                     return (
                         states,
-                        Some(replay(start, &path(start, &visited, parent)).expect("the search has found a harm")),
+                        Some(replay(initial, &path).expect("the search has found a harm")),
                     );
                 }
             }
@@ -174,7 +230,7 @@ fn replay(mut world: World, path: &[Step]) -> Option<Counterexample> {
 pub fn walk(seeds: Range<u64>, without: Option<Rule>) -> Option<(u64, Counterexample)> {
     seeds.into_iter().find_map(|seed| {
         let mut rng = Rng::stream(seed, "disks");
-        let scope = Scope {
+        let mut scope = Scope {
             name: "walk",
             writes: 4,
             corruptions: rng.below(2) as u8,
@@ -183,6 +239,7 @@ pub fn walk(seeds: Range<u64>, without: Option<Rule>) -> Option<(u64, Counterexa
             splits_watermarks: true,
             ..POWER_CUTS
         };
+        scope.reverts_vm = scope.corruptions == 0 && scope.reverts == 0;
         let start = World::new(scope, without);
         let mut path = wander(start, &mut rng)?;
         while let Some(shorter) = shorten(start, &path) {
@@ -222,6 +279,7 @@ fn wander(mut world: World, rng: &mut Rng) -> Option<Vec<Step>> {
 fn weight(step: Step) -> u32 {
     match step {
         Step::CorruptPage | Step::Revert { .. } | Step::TimeOut(_) | Step::AcceptLoss(_) => 1,
+        Step::SnapshotVm { .. } | Step::RevertVm => 2,
         Step::Corrupt | Step::SnapshotDisk | Step::Restart | Step::Write | Step::ReadEarly | Step::Read(_) => 2,
         Step::Attach | Step::Leave(_) | Step::Store(_, Power::Fails) | Step::Copy(_, Power::Fails) => 3,
         Step::Join(_) | Step::Store(..) | Step::Register { .. } | Step::Watermark(_) => 8,

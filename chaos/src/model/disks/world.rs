@@ -4,6 +4,7 @@ use std::hash::{Hash, Hasher};
 
 use super::device::{Disk, Faulty};
 use super::holder::{Cause, Holder};
+use super::memory::Vm;
 use super::promises::{Harm, Watch};
 use super::rules::Rule;
 use super::search::Scope;
@@ -20,8 +21,9 @@ pub(super) const A: u8 = 0;
 pub(super) type Version = u8;
 /// The version that the block has at the start.
 pub(super) const FIRST: Version = 1;
-/// Upper bound on the number of versions, chosen so that a set of versions fits into a byte.
-pub(super) const VERSIONS: usize = 8;
+/// The data of a write, named by a number below eight, so that a set of contents fits into a byte. Each write of the
+/// guest has a new content, and a write-back repeats an earlier one.
+pub(super) type Content = u8;
 
 /// One transition of the model. A `u8` argument is the number of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +53,8 @@ pub(super) enum Step {
     Admit(u8),
     /// The holder finds that a joining member has writes that the group has lost (rule FD9).
     KeepNewer(u8),
+    /// The comparison finds that these members are behind another's watermark, and they are marked (rule FD14).
+    Distrust(Set),
     Settle(u8),
     /// The stable watermark reaches the checkpoints of these devices.
     Watermark(Set),
@@ -69,6 +73,12 @@ pub(super) enum Step {
     Revert {
         is_below_meta: bool,
     },
+    /// The holder's VM is saved with its memory, and with the disk of `a` if that device runs in it too.
+    SnapshotVm {
+        has_device: bool,
+    },
+    /// The holder's VM returns to its snapshot. Its connections to other hosts break.
+    RevertVm,
     /// `a` crashes and recovers. The other devices need no such step, because for them a crash is the same as `Leave`.
     Restart,
     /// `a` registers, and meta finds that it has lost commits. The node then marks its replicas and confirms the loss
@@ -95,7 +105,13 @@ pub(super) struct World {
     pub(super) in_sync: Set,
     /// The devices whose watermark must be ignored, because it dates from before meta ended a wait (rules FD8 and 72).
     pub(super) rewritten: Set,
+    /// The last version of the generations before the one in which meta last ended a wait. The group may have given up
+    /// such a write on purpose, so its absence proves nothing (rule FD14).
+    pub(super) given_up: Version,
     pub(super) holder: Holder,
+    pub(super) vm: Vm,
+    /// Whether the holder records its own watermark, which multiplies the states.
+    pub(super) tracks_stable: bool,
     /// The last version that was issued.
     pub(super) issued: Version,
     /// The last version that the scope allows. A write-back of rule FD6 may exceed it by one.
@@ -119,7 +135,10 @@ impl World {
             faulty: Faulty::new(scope),
             in_sync,
             rewritten: Set::NONE,
+            given_up: 0,
             holder: Holder::after(FIRST),
+            vm: Vm::new(scope.reverts_vm),
+            tracks_stable: scope.reverts_vm,
             issued: FIRST,
             issued_max: FIRST + scope.writes,
             splits_watermarks: scope.splits_watermarks,
@@ -144,6 +163,7 @@ impl World {
         steps.clear();
         self.holder_steps(steps);
         self.fault_steps(steps);
+        self.vm_steps(steps);
         steps.push(Step::Attach);
     }
 
@@ -165,13 +185,14 @@ impl World {
             Step::Store(device, power) => next.store_open_write(device, power),
             Step::Copy(device, power) => next.copy(device, power),
             Step::ReadEarly => next.read_early()?,
-            Step::Read(device) => next.watch.returned(self.disk(device).block.version)?,
+            Step::Read(device) => next.watch.returned(self.disk(device).block.content)?,
             Step::FailRead => self.check_failed_read()?,
             Step::Serve => next.serve(),
             Step::Compare => next.compare_again(),
             Step::Eject(device) => next.eject(device),
             Step::Admit(device) => next.admit(device)?,
             Step::KeepNewer(device) => next.keep_newer(device),
+            Step::Distrust(devices) => next.distrust(devices),
             Step::Settle(device) => next.settle(device),
             Step::Watermark(devices) => next.store_watermark(devices),
             Step::TimeOut(cause) => next.time_out(cause),
@@ -180,10 +201,17 @@ impl World {
             Step::CorruptPage => next.corrupt_page(),
             Step::SnapshotDisk => next.remember(),
             Step::Revert { is_below_meta } => next.revert(is_below_meta),
+            Step::SnapshotVm { has_device } => next.snapshot_vm(has_device),
+            Step::RevertVm => next.revert_vm(),
             Step::Restart => next.restart(),
             Step::Register { is_interrupted } => next.register(is_interrupted),
         }
         next.acknowledge()?;
+        next.advance_stable();
+        next.review_record(self);
+        if next.in_sync != self.in_sync {
+            next.drop_snapshot_with_device();
+        }
         if let Step::Store(device, _) | Step::Copy(device, _) = step {
             self.check_overwrite(&next, device)?;
         }
@@ -203,9 +231,10 @@ impl World {
         }
         let mut renamed = *self;
         renamed.disks.swap(1, 2);
-        let holder = &mut renamed.holder;
-        let sets = [&mut holder.joined, &mut holder.complete, &mut holder.durable];
-        for set in sets.into_iter().chain([&mut renamed.in_sync, &mut renamed.rewritten]) {
+        let saved = renamed.vm.snapshot.as_mut().map(|snapshot| &mut snapshot.holder);
+        let holders = saved.into_iter().chain([&mut renamed.holder]);
+        let sets = holders.flat_map(|holder| [&mut holder.joined, &mut holder.complete, &mut holder.durable]);
+        for set in sets.chain([&mut renamed.in_sync, &mut renamed.rewritten, &mut renamed.vm.ahead]) {
             *set = Set(set.0 & 1 | (set.0 & 2) << 1 | (set.0 & 4) >> 1);
         }
         match self.disks[1] == self.disks[2] {

@@ -200,7 +200,11 @@ pub(super) fn retention_of(state: &State, job: &Job, now_ms: Option<u64>) -> (u3
         return (0, None);
     }
     match owner.and_then(|id| state.backup_schedule(id, &spec.store, &spec.schedule)) {
-        Some(schedule) => (schedule.keep_newest(), Some(schedule.time_rules(now_ms).into())),
+        Some(schedule) => {
+            let keeps_all = owner.is_some_and(|id| state.may_have_lost_complete_set(id, &spec.schedule));
+            let keep = if keeps_all { u32::MAX } else { schedule.keep_newest() };
+            (keep, Some(schedule.time_rules(now_ms).into()))
+        }
         None => (0, None),
     }
 }

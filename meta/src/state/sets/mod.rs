@@ -56,10 +56,12 @@ impl SetState {
             // From the backup, or lost with the schedules that they describe.
             domains: _,
             domain_of: _,
-            history: _,
+            // Lost on purpose: later sets may have replaced those that the backup knows (VS2).
+            history,
             // Lost with the jobs.
             open,
         } = self;
+        history.clear();
         open.clear();
     }
 }

@@ -49,6 +49,14 @@ impl State {
         self.sets.history.get(&id)?.get(schedule)
     }
 
+    /// Returns whether the store may have a complete set with volume `id` that a metadata recovery has forgotten, and
+    /// no set has been completed since. Retention can't tell which backup belongs to that set (rule VS2).
+    pub(crate) fn may_have_lost_complete_set(&self, id: VolumeId, schedule: &str) -> bool {
+        self.recovery.has_begun
+            && self.set_history(id, schedule).is_none_or(|it| it.complete.is_none())
+            && self.set_of(id, schedule).is_some()
+    }
+
     /// Returns whether the last backups of all members form one complete set with the present name.
     pub(crate) fn is_set_complete(&self, set: &VolumeSet, schedule: &str) -> bool {
         let complete_id = |id: &VolumeId| {

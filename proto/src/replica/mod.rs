@@ -117,6 +117,13 @@ impl ReplicaRules {
             .map_or(Generation::NONE, |rules| rules.fence.seen())
     }
 
+    /// Forgets the fencing token of each idle volume that `is_stored` denies, as a restart of the device would.
+    pub fn forget_removed_seals(&mut self, is_stored: impl Fn(VolumeId) -> bool) {
+        self.volumes.retain(|volume, rules| {
+            is_stored(*volume) || rules.accepted.0 > 0 || rules.fence.seen() != rules.fence.durable()
+        });
+    }
+
     /// Processes the request of the client `holder` to record its fencing token and reject all lower ones, and returns
     /// the device's next step. The caller must have verified that the request is authorized.
     pub fn seal(&mut self, holder: Holder) -> SealStep {

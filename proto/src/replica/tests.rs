@@ -145,3 +145,18 @@ fn seals_wait_one_grant_period_after_restart() {
     rules.made_durable(other);
     assert_eq!(rules.open(start, other), OpenStatus::Open, "it was never granted here");
 }
+
+#[test]
+fn seal_is_forgotten_only_if_its_volume_is_gone_and_idle() {
+    let mut rules = fresh();
+    take(&mut rules, at(0), 5);
+    let is_fenced = |rules: &mut ReplicaRules| matches!(rules.admit(holder(2)), Err(Refusal::Fenced(_)));
+    rules.forget_removed_seals(|_| true);
+    assert!(is_fenced(&mut rules));
+    rules.begin_request(holder(5));
+    rules.forget_removed_seals(|_| false);
+    assert!(is_fenced(&mut rules));
+    rules.end_request(holder(5));
+    rules.forget_removed_seals(|_| false);
+    assert_eq!(rules.seal(holder(2)), SealStep::MakeDurable);
+}

@@ -175,6 +175,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 return false;
             }
             (self.cards.highest, self.cards.highest_since) = (Some(card), Ticket(self.next_ticket));
+            // The recovery does not hear of the seal of a deleted volume. If its backup brings that volume back, it may
+            // grant lower generations, which this seal would fence.
+            let stored = BTreeMap::from_iter(self.store.seals());
+            self.rules.forget_removed_seals(|volume| stored.contains_key(&volume));
             for conn in self.connections.keys().copied().collect::<Vec<_>>() {
                 self.send_incarnation(conn);
             }

@@ -10,7 +10,9 @@ use cairn_meta::leader::snapshot_jobs::Progress;
 use cairn_meta::leader::twins::Sender;
 use cairn_meta::raft::RequestOutcome;
 use cairn_meta::state::access::{Access, Caller};
-use cairn_meta::state::command::{Command, GuestCommand, Logged, NodeCommand, RecoveryCommand, VolumeRef};
+use cairn_meta::state::command::{
+    ClusterCommand, Command, GuestCommand, Logged, NodeCommand, RecoveryCommand, VolumeRef,
+};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{DeviceId, Layer, NodeId, VolumeId};
@@ -312,6 +314,7 @@ fn set_caller_level(command: &mut Command, level: Level, cluster: Level) {
             attach.process.level = attach.process.level.max(cluster);
         }
         Command::Guest(GuestCommand::Attach(attach)) => attach.process.level = level,
+        Command::Cluster(ClusterCommand::RegisterExport(register)) => register.export.level = level,
         Command::Recovery(RecoveryCommand::NoteHolding(holding)) => holding.level = level,
         Command::Node(NodeCommand::RegisterNode(register)) => register.feature_level = level.0,
         _ => {}

@@ -119,7 +119,7 @@ impl Hosts {
             _ if !self.checker.is_listed(host) => Io::Scratch,
             Workload::Write if !is_locked => self.checker.next_write(block),
             Workload::Read | Workload::Write => Io::Read(block),
-            Workload::Increment => self.checker.next_increment(block),
+            Workload::Increment => self.checker.next_increment(block).unwrap_or(Io::Read(block)),
         };
         self.commands.push(Command {
             host,
@@ -233,6 +233,13 @@ impl Hosts {
                 false => self.checker.note_given_up(command.io),
             }
         }
+    }
+
+    /// Records a rollback of the volume. It denies all hosts, which then don't retry their commands on the restored
+    /// content.
+    pub(crate) fn roll_back(&mut self) {
+        self.commands.retain(|it| it.io == Io::Scratch);
+        self.checker.begin_period();
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -3,14 +3,14 @@
 //!
 //! These values only grow, so no search is needed. Each value in a snapshot bounds that instant from both sides. The
 //! instant lies after the value was sent, after every observation of a lower value, and before every observation of a
-//! higher one.
+//! higher one. A rollback lowers the values, and so begins a new timeline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use cairn_proto::time::Time;
 
-use super::{Completion, Io};
+use super::{BLOCKS, Completion, Io};
 
 /// The register or the counter of the block with this index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -49,6 +49,8 @@ pub(crate) struct Timeline {
     sights: Vec<Sight>,
     /// The times at which the volume got another holder.
     holder_changes: Vec<Time>,
+    /// The cells whose first value is unknown, because it could not be read from the snapshot of the rollback.
+    unknown: BTreeSet<Cell>,
 }
 
 impl Timeline {
@@ -81,6 +83,33 @@ impl Timeline {
         }));
     }
 
+    /// Whether a command has succeeded in this timeline.
+    pub(crate) fn has_sights(&self) -> bool {
+        !self.sights.is_empty()
+    }
+
+    /// Records that this timeline began at the time `at` with a rollback to `snapshot`. Call it after the last command,
+    /// and before [`check_snapshot`](Self::check_snapshot).
+    ///
+    /// # Errors
+    /// Describes a value that the hosts have seen, and that is neither that of the snapshot nor a later write.
+    pub(crate) fn start_from(&mut self, snapshot: &SnapshotContent, at: Time) -> Result<(), String> {
+        for (cell, first) in snapshot.cells() {
+            let is_later = |value| value > first && self.sent.contains_key(&(cell, value));
+            let mut values = self.sights.iter().filter(|it| it.cell == cell).map(|it| it.value);
+            if let Some(value) = values.find(|value| *value != first && !is_later(*value)) {
+                return Err(format!("{cell:?} was seen with {value}, and the snapshot has {first}"));
+            }
+            self.sent.insert((cell, first), at);
+        }
+        self.note_sights(snapshot.cells(), &(at..=at));
+        let unread = (0..BLOCKS).filter(|block| !snapshot.blocks.contains_key(block));
+        self.unknown = unread
+            .flat_map(|block| [Cell::Register(block), Cell::Counter(block)])
+            .collect();
+        Ok(())
+    }
+
     /// Checks `snapshot` against all commands, and against the snapshots that were checked before it.
     ///
     /// # Errors
@@ -91,7 +120,7 @@ impl Timeline {
         for (cell, value) in snapshot.cells() {
             match self.sent.get(&(cell, value)) {
                 Some(at) => not_before.push((*at, format!("its value {value} of {cell:?} was sent"))),
-                None if value == 0 => {}
+                None if value == 0 || self.unknown.contains(&cell) => {}
                 None => return Err(format!("{cell:?} has the value {value}, which no host has sent")),
             }
             let sights = || self.sights.iter().filter(|it| it.cell == cell);
@@ -167,6 +196,23 @@ mod tests {
         for registers in [[0, 0], [1, 0], [1, 1]] {
             assert_eq!(check(5, 25, registers), Ok(()));
         }
+    }
+
+    #[test]
+    fn reads_after_a_rollback_show_the_snapshot_or_a_later_write() {
+        let check_read = |register| {
+            let mut timeline = Timeline::default();
+            timeline.note_sent(at(10), Io::Write(0, 7));
+            timeline.note_completed(at(11)..=at(12), Io::Read(0), &Completion::Read(register, 0, None));
+            let snapshot = SnapshotContent {
+                span: at(1)..=at(2),
+                blocks: [(0, (3, 0))].into(),
+            };
+            timeline.start_from(&snapshot, at(5))
+        };
+        assert_eq!((check_read(3), check_read(7)), (Ok(()), Ok(())));
+        assert!(check_read(5).is_err(), "the rollback has undone that write");
+        assert!(check_read(0).is_err(), "the snapshot has a later write");
     }
 
     #[test]

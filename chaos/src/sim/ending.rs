@@ -126,6 +126,10 @@ impl World {
         let bound = match (goal, self.options.ending) {
             (Goal::Settled, _) => CONVERGE_UNHELD_BOUND,
             (Goal::Members, Ending::Released | Ending::Abandoned) => CONVERGE_UNHELD_BOUND,
+            // No client holds the clones of a volume that remote hosts use.
+            (Goal::Members | Goal::Blocks, _) if self.options.initiators && self.volumes.len() > 1 => {
+                CONVERGE_UNHELD_BOUND
+            }
             (Goal::Members | Goal::Blocks, _) => CONVERGE_BOUND,
             (Goal::Places, _) => PLACES_BOUND,
         };

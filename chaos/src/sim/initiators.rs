@@ -1,28 +1,33 @@
 //! Seeds that test access by remote hosts over NVMe (rules NV2, NV4, NV5 and NV7). The simulated clients export the
 //! volume, and the hosts of [`crate::initiators`] take the place of guests. The cluster is small, so a seed is cheap.
 //!
-//! Beside the hosts, all features run that need no ordinary guest, such as snapshots, drains and a faulty disk.
+//! Beside the hosts, all features run that need no ordinary guest, such as snapshots, rollbacks, drains, a faulty disk
+//! and the recovery of lost metadata.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_client::fencing::api::SessionId;
+use cairn_meta::limits::HOLDER_SILENCE_MS;
+use cairn_meta::state::State;
 use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
+use super::actors::Input;
 use super::actors::client::ClientRequest;
 use super::actors::meta::Order;
-use super::actors::{Actor, Input};
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::{Ending, FaultOptions, Focus, Options};
 use super::process::Process;
+use super::recovery::LogPosition;
 use super::setup::process_of;
 use super::world::{Event, World};
 use crate::checker::history::{Checked, Violation};
 use crate::initiators::{
-    BLOCKS, DENIALS_COMPLETE, ExportEvent, HOSTS, Hosts, INTRUDER, PROGRESS, VOLUME_BYTES, Workload, next_command,
+    BLOCKS, Completion, DENIALS_COMPLETE, ExportEvent, HOSTS, Hosts, INTRUDER, PROGRESS, VOLUME_BYTES, Workload,
+    denial, next_command,
 };
 
 /// Duration of the phase with faults.
@@ -89,8 +94,8 @@ pub(super) struct Initiators {
     weights: [u32; INCIDENTS.len()],
     stalled_until: BTreeMap<SessionId, Time>,
     retry_at: Time,
-    /// The last log index that the checker has seen.
-    applied: u64,
+    /// The position of the last metadata state that the checker has seen.
+    watched: LogPosition,
 }
 
 impl Initiators {
@@ -108,7 +113,7 @@ impl Initiators {
             weights: INCIDENTS.map(|(_, weight)| weight * rng.pick(&[1, 1, 5])),
             stalled_until: BTreeMap::new(),
             retry_at: Time::ZERO,
-            applied: 0,
+            watched: LogPosition::default(),
             rng,
         }
     }
@@ -131,8 +136,11 @@ impl Options {
         self.clients = *rng.pick(&[2, 2, 2, 3]);
         self.tiny_limits = rng.permille(300);
         self.faulty = FAULTY;
-        // Users only take and delete snapshots, because the checker of the hosts can't handle rollbacks or clones.
-        (self.focus, self.ending) = (Focus::Merges, Ending::Held);
+        self.ending = Ending::Held;
+        // Snapshots of several volumes at one instant need more than the hosts' one volume.
+        if self.focus == Focus::Instants {
+            self.focus = Focus::Merges;
+        }
         self.faults = FaultOptions {
             interval: Duration::from_secs(4),
             span: Duration::from_secs(1),
@@ -169,7 +177,10 @@ impl World {
         ))?;
         (0..self.options.clients).try_for_each(|client| self.start_portal(client))?;
         self.schedule.at(self.now(), Event::Initiators);
-        let is_ready = |it: &Initiators| it.hosts.is_idle() && it.hosts.checker.target().allowed().count() == it.count;
+        let is_ready = |it: &Initiators| {
+            let confirmed = it.hosts.checker.target().allowed().filter(|host| !host.is_unconfirmed);
+            it.hosts.is_idle() && confirmed.count() == it.count
+        };
         self.await_hosts(PROGRESS, is_ready)?;
 
         (self.faulting.active, self.busy) = (true, true);
@@ -181,11 +192,17 @@ impl World {
             self.limit_at_random()?;
         }
         self.begin_features()?;
-        self.pass(self.options.faulty)?;
+        if self.options.recoveries > 0 {
+            self.load_with_recoveries()?;
+        } else {
+            self.pass(self.options.faulty)?;
+        }
         self.heal()?;
         (0..self.options.nodes).for_each(|node| self.fill(node, false));
         self.initiators.stalled_until.clear();
         self.initiators.only_export = [None; HOSTS];
+        self.make_room_for_lost_growths()?;
+        self.finish_restores_of_hosts()?;
         self.await_hosts(DENIALS_COMPLETE, |it| {
             it.hosts.checker.target().denied().next().is_none()
         })?;
@@ -212,7 +229,14 @@ impl World {
     }
 
     fn await_hosts(&mut self, promise: &'static str, is_done: impl Fn(&Initiators) -> bool) -> Result<(), Violation> {
-        if self.run_until(STEP_BOUND, |world| is_done(&world.initiators))?
+        // After a recovery, the holder from before it may be dead. Its hosts are fenced only after `dead-after` (rule
+        // M4).
+        let dead_after = Duration::from_millis(if self.options.recoveries > 0 {
+            HOLDER_SILENCE_MS
+        } else {
+            0
+        });
+        if self.run_until(STEP_BOUND + dead_after, |world| is_done(&world.initiators))?
             || self.run_until(self.replacement_delay(), |world| is_done(&world.initiators))?
         {
             return Ok(());
@@ -242,6 +266,17 @@ impl World {
             unreachable!("only clients are exports")
         };
         self.note(format_args!("{process}: {event:?}"));
+        let is_from_old_server = self.slots[&process].following.sender != self.recoveries.incarnation();
+        match event {
+            // The present leader knows nothing of a report that a replaced server has acknowledged.
+            ExportEvent::Reported(..) if is_from_old_server => return Ok(()),
+            ExportEvent::Completed(_, Completion::Written, _)
+                if self.newest_state().is_some_and(State::is_recovering) =>
+            {
+                self.initiators.hosts.checker.count("host-writes-during-recovery");
+            }
+            _ => {}
+        }
         self.initiators
             .hosts
             .handle_export_event(self.schedule.now(), client.into(), event);
@@ -251,16 +286,15 @@ impl World {
     /// Passes the state of `process` to the checker of the hosts, if `process` is a metadata server with a newer state
     /// than the checker has seen.
     pub(super) fn watch_target(&mut self, process: Process) -> Result<(), Violation> {
-        if let Some(Actor::Meta(meta)) = &self.slots[&process].actor
+        if let Some((position, state)) = self.state_after(process, self.initiators.watched)
             && let Some(id) = self.volumes.first().map(|it| it.created.id)
-            && meta.applied() > self.initiators.applied
-            && meta.state().volumes().contains_key(&id)
+            && state.volumes().contains_key(&id)
         {
-            let now = self.now();
-            self.initiators.applied = meta.applied();
-            self.initiators.hosts.observe_state(now, meta.state(), id);
-            let volume = &meta.state().volumes()[&id];
-            let target = meta.state().target(id);
+            let (now, state) = (self.now(), state.clone());
+            self.initiators.watched = position;
+            self.initiators.hosts.observe_state(now, &state, id);
+            let volume = &state.volumes()[&id];
+            let target = state.target(id);
             self.trace.note(
                 now,
                 format_args!(
@@ -286,7 +320,7 @@ impl World {
         }
         self.schedule
             .at(now + rng.span(Duration::ZERO, TURN_MAX), Event::Initiators);
-        if self.faulting.active && rng.permille(INCIDENT_PERMILLE) {
+        if self.faulting.active && !self.recoveries.is_calm && rng.permille(INCIDENT_PERMILLE) {
             self.cause_incident();
         }
         self.carry_all_messages()
@@ -323,16 +357,28 @@ impl World {
         let exports = usize::from(self.options.clients);
         let it = &mut self.initiators;
         it.retry_at = self.schedule.now() + RETRY_INTERVAL;
+        // The script of a recovery may be waiting until a host uses the volume.
+        if self.recoveries.is_calm {
+            it.wanted[..it.count].fill(true);
+        }
         // A denied host tries to connect only now and then, because its attempts are refused and only cost CPU time.
         for host in (0..it.count).filter(|host| it.wanted[*host] || it.rng.permille(200)) {
             for export in (0..exports).filter(|export| it.only_export[host].is_none_or(|only| only == *export)) {
                 it.hosts.connect(host, export, it.paths_per_export);
             }
         }
-        let wanted = it.wanted;
-        let command = self
-            .newest_state()
-            .and_then(|state| next_command(state, self.volumes[0].created.id, wanted, exports));
+        let id = self.volumes[0].created.id;
+        // Users stop the hosts for a rollback, or for a snapshot of the detached volume.
+        let is_resting = self.users.is_resting(id, self.schedule.now());
+        let wanted = it.wanted.map(|is_wanted| is_wanted && !is_resting);
+        // The operator can't see whether the hosts that a recovery has lost still hold the volume, and so tries in turn
+        // to deny one of them, to allow a host, and to evict the holder.
+        let strays = Vec::from_iter((0..it.count).filter(|host| it.hosts.checker.is_stray(*host)));
+        let unwanted = strays.iter().find(|host| !wanted[**host] && it.rng.permille(300));
+        let may_evict = strays.is_empty() || it.rng.permille(200);
+        let command = unwanted
+            .map(|host| denial(id, *host))
+            .or_else(|| next_command(self.newest_state()?, id, wanted, exports, may_evict));
         command.map_or(Ok(()), |command| self.tell_leader(Order::Command(command)))
     }
 

@@ -423,7 +423,10 @@ impl Options {
     /// fault, guests must keep working through each recovery.
     fn lose_metadata(&mut self) {
         self.recoveries = *Rng::stream(self.seed, "recovery-options").pick(&[1, 1, 1, 1, 2, 2, 3]);
-        self.faulty = self.faulty.min(Duration::from_secs(8));
+        // Schedules need minutes to run several times.
+        if !self.schedules {
+            self.faulty = self.faulty.min(Duration::from_secs(8));
+        }
         self.volumes.truncate(2);
     }
 
@@ -463,7 +466,7 @@ impl Options {
                 // Spread the data over many index pages, so that deleting a snapshot takes several batches.
                 volume.regions.extend((1..=8).map(|mebibytes| (mebibytes * 256, 2)));
             }
-            self.volumes = vec![volume; if self.focus == Instants { 2 } else { 1 }];
+            self.volumes = vec![volume; if self.focus == Instants || self.sets { 2 } else { 1 }];
             (self.clients, self.ops_max) = (self.clients.max(2), self.ops_max / 2);
         }
         self.pace();

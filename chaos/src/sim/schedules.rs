@@ -7,6 +7,9 @@
 //! 1. Nothing is deleted before its time, except a volume deleted with `when_unused` whose quota is needed (rule TR1).
 //! 2. Once everything has healed, each due snapshot, backup and deletion happens.
 //!
+//! After a metadata recovery the operator restores the settings and schedules that are missing, and the checks continue
+//! from the recovered state. Snapshots that have lost their names, and volumes in the trash, must then stay.
+//!
 //! `health` then checks that all problems clear.
 
 use std::collections::BTreeMap;
@@ -38,6 +41,7 @@ use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::{Ending, Options};
 use super::process::Process;
+use super::recovery::LogPosition;
 use super::world::{Event, UNTRACKED_ORDER, World};
 use crate::checker::history::{End, OpKind, Violation};
 
@@ -48,6 +52,8 @@ const SNAPSHOTS: &str = "minutely";
 const BACKUPS: &str = "backups";
 /// Prefix of the names of the snapshots that users take with a lifetime.
 const EXPIRING: &str = "expiring-";
+/// Prefix of the names that a metadata recovery gives to the snapshots that its backup lacks.
+const RECOVERED: &str = "recovered-";
 /// Tenant of the volumes without a guest, which users delete and restore.
 const SPARE_TENANT: &str = "spare";
 /// The maximum number of volumes that the quota of `SPARE_TENANT` allows.
@@ -81,8 +87,9 @@ pub(super) struct Schedules {
     /// When a user first asked to move each volume to the trash, or to take each expiring snapshot. The checks measure
     /// the time until its deletion from then.
     requested_at: BTreeMap<Object, Time>,
-    /// The newest state that was checked, with its log index.
-    checked: (u64, State),
+    /// The newest state that was checked, in any variant of the scenario.
+    pub(super) checked: State,
+    position: LogPosition,
     /// For each volume, when its newest scheduled snapshot first appeared in the state.
     snapshot_at: BTreeMap<VolumeId, Time>,
     /// For each backup job, when it first appeared in the state.
@@ -102,7 +109,8 @@ impl Schedules {
             requested: 0,
             pending: None,
             requested_at: BTreeMap::new(),
-            checked: Default::default(),
+            checked: State::default(),
+            position: LogPosition::default(),
             snapshot_at: BTreeMap::new(),
             job_at: BTreeMap::new(),
         }
@@ -158,6 +166,17 @@ fn is_deleted_when_unused(id: VolumeId) -> bool {
     id.0.is_multiple_of(3)
 }
 
+/// Whether a metadata recovery has replaced the snapshots of a volume between these two records. It does so when the
+/// volume's holder reports late, and knows of later operations than the devices did.
+pub(super) fn has_late_table(before: &Volume, after: &Volume) -> bool {
+    before.history.found_revision != after.history.found_revision
+}
+
+/// Whether a metadata recovery has found `volume` in the trash. Such a volume has no date for its purge.
+pub(super) fn stays_in_trash(volume: &Volume) -> bool {
+    volume.trash.is_some_and(|it| it.until_ms.is_none())
+}
+
 fn exists(state: &State, (id, layer): Object) -> bool {
     state
         .volumes()
@@ -173,18 +192,28 @@ impl World {
     /// Takes the next step of a seed that tests schedules, and plans the one after it. A step is a user's request, a
     /// wrong clock, the crash of the leader or a mover, or nothing.
     pub(super) fn schedules_turn(&mut self) -> Result<(), Violation> {
-        if !self.busy {
+        self.schedule.at(self.now() + TURN_INTERVAL, Event::Schedules);
+        if self.options.calendar && self.busy {
+            self.skip_if_due();
+        }
+        // The operator also works after the faults, because a recovery or a clone may have come just before their end.
+        let command = match (self.options.calendar, self.options.sets) {
+            (true, _) => self.missing_calendar_configuration(),
+            (_, true) => self.missing_set_configuration(),
+            _ => self.missing_configuration(),
+        };
+        if let Some(command) = command {
+            return self.tell_leader(Order::Command(command));
+        }
+        if !self.busy || self.recoveries.is_calm {
             return Ok(());
         }
-        self.schedule.at(self.now() + TURN_INTERVAL, Event::Schedules);
         if self.options.calendar {
             return self.calendar_turn();
         }
         if self.options.sets {
-            return self.sets_turn();
-        }
-        if let Some(command) = self.missing_configuration() {
-            return self.tell_leader(Order::Command(command));
+            self.sets_turn();
+            return Ok(());
         }
         if let Some((request, _)) = &self.schedules.pending {
             self.tell_leader(Order::Job(request.clone()))?;
@@ -204,10 +233,18 @@ impl World {
     }
 
     pub(super) fn leader_process(&self) -> Option<Process> {
-        let mut running = self.slots.iter().filter(|(_, slot)| slot.frozen == 0);
+        let mut running = self
+            .slots
+            .range(..Process::OldMeta(0))
+            .filter(|(_, slot)| slot.frozen == 0);
         running
             .find(|(_, slot)| matches!(&slot.actor, Some(Actor::Meta(meta)) if meta.is_leader()))
             .map(|(process, _)| *process)
+    }
+
+    /// Whether volume `id` is one of those that guests or remote hosts use.
+    pub(super) fn has_guest(&self, id: VolumeId) -> bool {
+        self.volumes.iter().any(|volume| volume.created.id == id)
     }
 
     /// Delivers `order` to the leader, if there is one, and ignores the result. The checkers see its effect in the
@@ -220,7 +257,7 @@ impl World {
 
     /// Returns the next command that gives the cluster its trash period or its tenant, or a volume its schedules.
     fn missing_configuration(&self) -> Option<Command> {
-        let state = &self.schedules.checked.1;
+        let state = &self.schedules.checked;
         let trash_keep_ms = KEPT.as_millis() as u64;
         if state.settings().trash_keep_ms != trash_keep_ms {
             return Some(
@@ -231,14 +268,16 @@ impl World {
                 .into(),
             );
         }
-        if !state.tenants().contains_key(SPARE_TENANT) {
+        // A metadata recovery without a backup recreates the tenant, but not its quota.
+        let tenant = state.tenants().get(SPARE_TENANT);
+        if tenant.is_none_or(|it| it.quotas.volumes.is_none()) {
             let quotas = Quotas {
                 volumes: Some(SPARE_VOLUMES),
                 ..Quotas::default()
             };
             let tenant = SetTenant {
                 name: SPARE_TENANT.into(),
-                create: true,
+                create: tenant.is_none(),
                 qos: None,
                 quotas,
                 max_lock_ms: None,
@@ -246,7 +285,12 @@ impl World {
             return Some(tenant.into());
         }
         let mut ids = self.volumes.iter().map(|volume| volume.created.id);
-        let id = ids.find(|id| state.volumes()[id].attributes.schedules.is_empty())?;
+        let id = ids.find(|id| {
+            state
+                .volumes()
+                .get(id)
+                .is_some_and(|it| it.attributes.schedules.is_empty())
+        })?;
         let schedule = |name: &str, store: Option<&str>| {
             let schedule = Schedule {
                 every_ms: *SCHEDULE_EVERY_MS.start(),
@@ -324,7 +368,7 @@ impl World {
         let now = self.now();
         let schedules = &mut self.schedules;
         let has_guest = |id: &VolumeId| self.volumes.iter().any(|volume| volume.created.id == *id);
-        let others = Vec::from_iter(schedules.checked.1.volumes().iter().filter(|(id, _)| !has_guest(id)));
+        let others = Vec::from_iter(schedules.checked.volumes().iter().filter(|(id, _)| !has_guest(id)));
         let command: Command = if (others.len() as u64) < SPARE_VOLUMES {
             schedules.requested += 1;
             spare_volume(schedules.requested)
@@ -364,29 +408,73 @@ impl World {
             time_ms: true_unix_ms(self.now()),
             planted: self.options.planted,
         };
-        let mut purges = planner.plan(&self.schedules.checked.1).into_iter();
+        let mut purges = planner.plan(&self.schedules.checked).into_iter();
         purges.try_for_each(|purge| self.tell_leader(Order::Command(purge.into())))
     }
 
-    /// Checks that nothing was deleted too early, if the metadata server `process` has a newer state than the last one
-    /// checked.
+    /// Checks what the leader has done, if the metadata server `process` has a newer state than the last one checked.
     pub(super) fn watch_schedules(&mut self, process: Process) -> Result<(), Violation> {
-        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
+        let Some((position, new)) = self.state_after(process, self.schedules.position) else {
             return Ok(());
         };
-        if meta.applied() <= self.schedules.checked.0 {
+        let new = new.clone();
+        self.schedules.position = position;
+        let old = std::mem::replace(&mut self.schedules.checked, new.clone());
+        if old.incarnation() != new.incarnation() {
+            self.restart_schedule_checks();
             return Ok(());
         }
-        let new = meta.state().clone();
-        let (_, old) = std::mem::replace(&mut self.schedules.checked, (meta.applied(), new.clone()));
+        self.check_recovered_objects_stay(&old, &new)?;
+        match (self.options.calendar, self.options.sets) {
+            (true, _) => self.check_calendar(&old, &new),
+            (_, true) => self.check_sets(&old, &new),
+            _ => self.check_deletions(&old, &new),
+        }
+    }
+
+    /// Forgets the expectations that a metadata recovery voids. It cancels all jobs and all purges, so only new ones
+    /// count.
+    fn restart_schedule_checks(&mut self) {
+        self.schedules.requested_at.retain(|(_, layer), _| layer.is_some());
+        self.schedules.snapshot_at.clear();
+        self.schedules.job_at.clear();
+        self.calendar.cancel_expiries();
+        self.sets.forget_members();
+    }
+
+    /// Checks that the leader deletes neither a snapshot that a metadata recovery has named, nor a volume that it has
+    /// found in the trash.
+    fn check_recovered_objects_stay(&self, old: &State, new: &State) -> Result<(), Violation> {
+        for (id, before) in old.volumes().iter().filter(|_| old.recovery().has_begun) {
+            let is_kept = match new.volumes().get(id) {
+                None => !stays_in_trash(before) || before.trash.is_some_and(|it| it.when_unused),
+                Some(after) if has_late_table(before, after) => true,
+                Some(after) => before.history.snapshots.iter().all(|(layer, it)| {
+                    let is_recovered = it.kind == SnapshotKind::Live && it.name.starts_with(RECOVERED);
+                    !is_recovered || after.snapshot(*layer).is_ok() || self.users.has_deleted(*id, *layer)
+                }),
+            };
+            if !is_kept {
+                let message = format!("the recovered volume {id}, or a snapshot of it, is deleted: {before:?}");
+                return Err(self.broken("nothing is deleted before its time", message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that nothing was deleted too early between the states `old` and `new`.
+    fn check_deletions(&mut self, old: &State, new: &State) -> Result<(), Violation> {
         for (id, volume) in old.volumes() {
+            if new.volumes().get(id).is_some_and(|after| has_late_table(volume, after)) {
+                continue;
+            }
             let snapshots = volume
                 .history
                 .snapshots
                 .iter()
                 .filter(|(_, it)| it.kind == SnapshotKind::Live && it.name.starts_with(EXPIRING));
             for object in snapshots.map(|(layer, _)| (*id, Some(*layer))).chain([(*id, None)]) {
-                if !exists(&new, object) {
+                if !exists(new, object) {
                     self.check_deletion(object, volume)?;
                 }
             }
@@ -395,7 +483,7 @@ impl World {
                 self.schedules.requested_at.remove(&(*id, None));
                 self.count_for_schedules("restored-from-trash");
             }
-            if scheduled(volume).any(|layer| !exists(&new, (*id, Some(layer)))) {
+            if scheduled(volume).any(|layer| !exists(new, (*id, Some(layer)))) {
                 self.count_for_schedules("scheduled-deleted");
                 let left = scheduled(after).count();
                 if left < self.schedules.keep as usize {
@@ -408,23 +496,24 @@ impl World {
             }
             if scheduled(after).max() > scheduled(volume).max() {
                 self.schedules.snapshot_at.insert(*id, self.schedule.now());
-                self.count_for_schedules("scheduled-taken");
+                self.count_timed_work("scheduled-taken", "scheduled-taken-after-recovery");
             }
         }
         for (id, job) in new.backups().open.iter() {
             if let Some(owner) = job.spec.owner
-                && !exists(&new, (owner, job.snapshot))
+                && !exists(new, (owner, job.snapshot))
             {
                 let message = format!("the snapshot of the open backup job {id} is deleted");
                 return Err(self.broken("nothing is deleted before its time", message));
             }
         }
-        self.record_new_work(&old, &new);
+        self.record_new_work(old, new);
         Ok(())
     }
 
     fn check_deletion(&mut self, object: Object, volume: &Volume) -> Result<(), Violation> {
-        let requested_at = self.schedules.requested_at.remove(&object);
+        // The entry stays, because a metadata recovery may bring a deleted snapshot back, which then expires again.
+        let requested_at = self.schedules.requested_at.get(&object).copied();
         let age = requested_at.map(|at| self.now().saturating_since(at));
         if object.1.is_none() && volume.trash.is_some() && is_deleted_when_unused(object.0) {
             self.count_for_schedules("reclaimed");
@@ -445,7 +534,7 @@ impl World {
         let schedules = &mut self.schedules;
         if let Some((JobRequest::Snapshots { names, .. }, requested_at)) = &schedules.pending
             && let (id, name) = &names[0]
-            && let Some((layer, _)) = new.volumes()[id].history.named(name)
+            && let Some((layer, _)) = new.volumes().get(id).and_then(|it| it.history.named(name))
         {
             schedules.requested_at.insert((*id, Some(layer)), *requested_at);
             schedules.pending = None;
@@ -465,6 +554,14 @@ impl World {
 
     pub(super) fn count_for_schedules(&mut self, name: &'static str) {
         *self.users.counts.entry(name).or_default() += 1;
+    }
+
+    /// Counts `name`, and also `after_recovery` if the metadata has been recovered.
+    pub(super) fn count_timed_work(&mut self, name: &'static str, after_recovery: &'static str) {
+        self.count_for_schedules(name);
+        if self.schedules.checked.recovery().has_begun {
+            self.count_for_schedules(after_recovery);
+        }
     }
 
     /// Corrects all clocks, and checks that everything that is due gets done.
@@ -493,7 +590,7 @@ impl World {
     /// Describes a snapshot, backup or deletion that is due and has not happened.
     fn overdue_work(&self) -> Option<String> {
         let Schedules {
-            checked: (_, state),
+            checked: state,
             snapshot_at,
             job_at,
             keep,
@@ -511,11 +608,11 @@ impl World {
                 .history
                 .snapshots
                 .values()
-                .find(|it| it.kind == SnapshotKind::Live && is_due(it.expires_ms))
+                .find(|it| it.kind == SnapshotKind::Live && is_due(it.expires_ms) && !it.may_have_clones)
             {
                 return Some(format!("snapshot `{}` of volume {id} has not expired", snapshot.name));
             }
-            if volume.attributes.schedules.is_empty() {
+            if !self.has_guest(*id) {
                 continue;
             }
             let writes = self.history.ops().iter().filter(|op| {
@@ -525,7 +622,9 @@ impl World {
             if snapshot_at.get(id).is_none_or(|at| *at < written_at) {
                 return Some(format!("volume {id} has no scheduled snapshot since its last write"));
             }
-            if scheduled(volume).count() > *keep as usize {
+            // Schedules don't delete a snapshot of which a metadata recovery may have missed a clone.
+            let deletable = scheduled(volume).filter(|layer| !volume.history.snapshots[layer].may_have_clones);
+            if deletable.count() > *keep as usize {
                 return Some(format!("volume {id} has more than {keep} scheduled snapshots"));
             }
             let mut backups = state.backups().ended.iter().filter(|(_, job)| {

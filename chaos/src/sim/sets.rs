@@ -6,7 +6,10 @@
 //! 1. Each run backs up all volumes of the set.
 //! 2. Once the jobs of one set have all succeeded, the store always has a complete set.
 //! 3. Incomplete sets do not push complete ones out of the number that the schedule keeps.
-//! 4. Once everything has healed, a complete set has the last write of each volume.
+//! 4. Once everything has healed, a complete set has the last write and the last rollback of each volume.
+//!
+//! The operator adds each clone and each new volume to the set, and also those whose labels a metadata recovery has
+//! lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,6 +19,7 @@ use cairn_api::internal::MoverJob;
 use cairn_backup::{Backup, Catalog, Group, Label, Retention, Uuid};
 use cairn_meta::limits::SCHEDULE_EVERY_MS;
 use cairn_meta::state::command::{ChangeSchedules, Command, SettingsPatch, UpdateVolume, VolumeRef};
+use cairn_meta::state::history::RequestId;
 use cairn_meta::state::model::State;
 use cairn_meta::state::schedules::{ClusterSchedule, Schedule, ScheduleOptions, Selector};
 use cairn_meta::state::sets::GroupBy;
@@ -23,10 +27,8 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
-use super::actors::Actor;
-use super::actors::meta::Order;
 use super::actors::mover::STORE;
-use super::options::{Focus, Options};
+use super::options::Options;
 use super::process::Process;
 use super::schedules::MOVERS;
 use super::world::World;
@@ -43,14 +45,20 @@ const WORK_BOUND: Duration = Duration::from_secs(420);
 /// The state of the checks in a seed that tests backup sets.
 pub(super) struct Sets {
     rng: Rng,
-    /// The newest state that was checked, with its log index.
-    checked: (u64, State),
+    /// The runs of the schedule that have appeared in the metadata.
+    runs: BTreeSet<RequestId>,
+    /// The volumes that each run must back up: those that had the label before the schedule could run, and those that
+    /// an earlier run had. Any other volume may have got its label after the leader began the run.
+    required: BTreeSet<VolumeId>,
     /// The catalog of each volume's backups in the simulated backup store.
     catalogs: BTreeMap<VolumeId, Catalog>,
     /// The time at which the jobs of each set first appeared, by the name of its backups.
     queued_at: BTreeMap<String, Time>,
     /// The names of the sets for which the cluster has recorded the success of all jobs.
     succeeded: BTreeSet<String>,
+    /// The number of sets in `succeeded` that need not stay, because a metadata recovery has taken a volume out of the
+    /// set.
+    dissolved: usize,
     /// The number of backups that the schedule keeps.
     keep: u32,
 }
@@ -59,24 +67,33 @@ impl Sets {
     pub(super) fn new(seed: u64) -> Sets {
         Sets {
             rng: Rng::stream(seed, "sets"),
-            checked: Default::default(),
+            runs: BTreeSet::new(),
+            required: BTreeSet::new(),
             catalogs: BTreeMap::new(),
             queued_at: BTreeMap::new(),
             succeeded: BTreeSet::new(),
+            dissolved: 0,
             keep: if seed % 4 == 3 { 3 } else { 1 },
         }
     }
 
-    /// Returns the names of the complete sets: those for which the store has a backup of all `count` volumes.
-    fn complete(&self, count: usize) -> Vec<&str> {
-        let mut sets = BTreeMap::<Uuid, Vec<&str>>::new();
+    /// Records a metadata recovery, which may lose the labels that make volumes members of the set.
+    pub(super) fn forget_members(&mut self) {
+        self.required.clear();
+    }
+
+    /// Returns the name and the number of volumes of each complete set: one for which the store has all backups.
+    fn complete(&self) -> Vec<(&str, usize)> {
+        let mut sets = BTreeMap::<Uuid, Vec<(&str, usize)>>::new();
         for backup in self.catalogs.values().flat_map(|it| &it.backups) {
             if let Some(group) = backup.label.group {
-                sets.entry(group.id).or_default().push(&backup.label.name);
+                sets.entry(group.id)
+                    .or_default()
+                    .push((&backup.label.name, group.volumes as usize));
             }
         }
         sets.into_values()
-            .filter(|it| it.len() == count)
+            .filter(|it| it.len() == it[0].1)
             .map(|it| it[0])
             .collect()
     }
@@ -87,8 +104,6 @@ impl Options {
     pub(super) fn use_sets(&mut self) {
         self.use_schedules();
         self.sets = true;
-        // The checker requires a set with fixed members, and a clone would be a new one.
-        self.focus = Focus::Instants;
         if let [only] = &self.volumes[..] {
             self.volumes.push(only.clone());
         }
@@ -97,8 +112,8 @@ impl Options {
 
 impl World {
     /// Returns the next command that gives a volume its label, or the cluster its schedule.
-    fn missing_set_configuration(&self) -> Option<Command> {
-        let state = &self.sets.checked.1;
+    pub(super) fn missing_set_configuration(&self) -> Option<Command> {
+        let state = &self.schedules.checked;
         let mut ids = self.volumes.iter().map(|volume| volume.created.id);
         if let Some(id) = ids.find(|id| state.volumes().get(id).is_none_or(|it| it.attributes.labels.is_empty())) {
             let update = UpdateVolume::new(
@@ -128,11 +143,8 @@ impl World {
             .then(|| ChangeSchedules { schedules }.into())
     }
 
-    /// Configures the cluster, and perhaps injects a fault.
-    pub(super) fn sets_turn(&mut self) -> Result<(), Violation> {
-        if let Some(command) = self.missing_set_configuration() {
-            return self.tell_leader(Order::Command(command));
-        }
+    /// May inject a fault.
+    pub(super) fn sets_turn(&mut self) {
         match self.sets.rng.below(100) {
             0..2 => self.set_wrong_clock(),
             2..4 => self.crash(self.leader_process()),
@@ -142,37 +154,47 @@ impl World {
             }
             _ => {}
         }
-        Ok(())
     }
 
-    /// Checks that each run of the schedule has a job for every volume of the set, if the metadata server `process` has
-    /// a newer state than the last one checked.
-    pub(super) fn watch_sets(&mut self, process: Process) -> Result<(), Violation> {
-        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
-            return Ok(());
-        };
-        if meta.applied() <= self.sets.checked.0 {
-            return Ok(());
+    /// Checks that each new run of the schedule in `state` has a job for every volume of the set.
+    pub(super) fn check_sets(&mut self, old: &State, state: &State) -> Result<(), Violation> {
+        let labelled = state
+            .volumes()
+            .iter()
+            .filter(|(_, it)| it.attributes.labels.contains_key(LABEL));
+        let members = BTreeSet::from_iter(labelled.map(|(id, _)| *id));
+        if old.cluster_schedules().is_empty() || old.is_recovering() {
+            self.sets.required.clone_from(&members);
         }
-        let state = meta.state().clone();
-        self.sets.checked = (meta.applied(), state.clone());
         let mut runs = BTreeMap::<_, Vec<_>>::new();
         let jobs = state.backups().open.values().chain(state.backups().ended.values());
         for job in jobs.filter(|job| job.spec.schedule == SCHEDULE && job.snapshot.is_some()) {
             runs.entry(job.request).or_default().push(job);
         }
-        let members = BTreeSet::from_iter(self.volumes.iter().map(|volume| volume.created.id));
-        for jobs in runs.into_values() {
+        for (request, jobs) in runs {
             let volumes = BTreeSet::from_iter(jobs.iter().filter_map(|job| job.spec.owner));
-            if volumes != members {
-                let message = format!("a run backs up {volumes:?} of the set {members:?}");
-                return Err(self.broken("a set is backed up entirely", message));
+            let is_new = self.sets.runs.insert(request);
+            // A volume that has not got its label yet is backed up alone.
+            let is_alone = volumes.len() == 1;
+            if is_new && (!is_alone || !volumes.is_disjoint(&self.sets.required)) {
+                if !volumes.is_superset(&self.sets.required) || !volumes.is_subset(&members) {
+                    let message = format!("a run backs up {volumes:?} of the set {members:?}");
+                    return Err(self.broken("a set is backed up entirely", message));
+                }
+                self.sets.required.clone_from(&volumes);
+                self.count_timed_work("set-runs", "set-runs-after-recovery");
+                if volumes.iter().any(|id| state.volumes()[id].history.origin.is_some()) {
+                    self.count_for_schedules("set-runs-with-clone");
+                }
+                if volumes.iter().any(|id| state.volumes()[id].history.rollback.is_some()) {
+                    self.count_for_schedules("set-runs-after-rollback");
+                }
             }
             let now = self.now();
             self.sets.queued_at.entry(jobs[0].spec.backup.clone()).or_insert(now);
             if jobs
                 .iter()
-                .all(|job| job.end.as_ref().is_some_and(|it| it.failure.is_none()))
+                .all(|job| !is_alone && job.end.as_ref().is_some_and(|it| it.failure.is_none()))
             {
                 self.sets.succeeded.insert(jobs[0].spec.backup.clone());
             }
@@ -220,8 +242,15 @@ impl World {
         } else {
             "set-backups-dropped"
         });
-        let complete = self.sets.complete(self.volumes.len()).len();
-        let succeeded = self.sets.succeeded.len();
+        let complete = self.sets.complete().len();
+        // A volume whose label a recovery has lost is backed up alone, and keeps only the number of its own backups.
+        if job.set.is_none() && !dropped.is_empty() && self.schedules.checked.recovery().has_begun {
+            self.sets.dissolved = self
+                .sets
+                .dissolved
+                .max(self.sets.succeeded.len().saturating_sub(complete));
+        }
+        let succeeded = self.sets.succeeded.len() - self.sets.dissolved;
         let message = format!("backup {}@{} has dropped {dropped:?}", job.volume, job.backup);
         if succeeded > 0 && complete == 0 {
             return Err(self.broken("the last complete set stays", message));
@@ -244,13 +273,16 @@ impl World {
         )
     }
 
-    /// Describes the violation if no complete backup set was started after the guests' last write.
+    /// Describes the violation if no complete set of all volumes was started after the last write, clone and rollback.
     fn missing_set(&self) -> Option<String> {
         let ops = self.history.ops().iter();
         let writes = ops.filter(|op| op.kind == OpKind::Write && matches!(op.ended, Some((.., End::Done { .. }))));
         let written_at = writes.map(|op| op.called.1).max().unwrap_or(Time::ZERO);
-        let complete = self.sets.complete(self.volumes.len());
-        let is_recent = |name: &&str| self.sets.queued_at.get(*name).is_some_and(|at| *at >= written_at);
+        let changed_at = written_at.max(self.users.restored_at());
+        let complete = self.sets.complete();
+        let is_recent = |(name, volumes): &(&str, usize)| {
+            *volumes == self.volumes.len() && self.sets.queued_at.get(*name).is_some_and(|at| *at >= changed_at)
+        };
         (!complete.iter().any(is_recent)).then(|| format!("none of the complete sets {complete:?} has the last write"))
     }
 }

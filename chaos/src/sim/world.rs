@@ -438,11 +438,7 @@ impl World {
         if self.options.snapshots {
             self.watch_snapshots(process)?;
         }
-        if self.options.calendar {
-            self.watch_calendar(process)?;
-        } else if self.options.sets {
-            self.watch_sets(process)?;
-        } else if self.options.schedules {
+        if self.options.schedules {
             self.watch_schedules(process)?;
         }
         if self.options.devices && matches!(process, Process::Meta(_)) {
@@ -757,7 +753,11 @@ impl World {
         }
         let clock = match self.slots.get(&process) {
             Some(slot) => slot.clock,
-            None => self.setup.clock(process, &self.options),
+            None => match process {
+                // A new clock would lack the days that the seed has skipped.
+                Process::OldMeta(index) if self.options.calendar => self.slots[&Process::Meta(index)].clock,
+                _ => self.setup.clock(process, &self.options),
+            },
         };
         let frozen = self.slots.get(&process).map_or(0, |slot| slot.frozen);
         let level = self.levels.start(process, &self.options);

@@ -59,3 +59,22 @@ fn simulation_covers_remote_hosts_with_compression_and_faulty_disks() {
     reaches(&[Feature::CorruptStore], &["bad-disk-replaced"]);
     reaches(&[Feature::RevertedDisk], &["disk-reverted"]);
 }
+
+#[test]
+fn remote_hosts_find_the_snapshot_after_a_rollback_and_in_a_clone() {
+    Scenario::Initiators
+        .with(&[Feature::Snapshots])
+        .assert_reaches(&["host-rollbacks-checked", "host-clones-checked"]);
+}
+
+#[test]
+fn remote_hosts_keep_writing_through_a_metadata_recovery() {
+    let overrides = Scenario::Initiators.with(&[Feature::Recovery]);
+    let report = overrides.assert_reaches(&[
+        "host-writes-during-recovery",
+        "host-commands-of-strays",
+        "host-commands-unconfirmed",
+        "host-strays-denied",
+    ]);
+    assert_eq!(overrides.assert_passes(report.seed).hash, report.hash);
+}

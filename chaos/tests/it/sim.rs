@@ -216,6 +216,24 @@ fn retention_keeps_a_complete_multi_volume_backup_set() {
 }
 
 #[test]
+fn backup_sets_include_clones_and_follow_rollbacks() {
+    Scenario::Sets
+        .with(&[Feature::Snapshots])
+        .assert_reaches(&["set-runs-with-clone", "set-runs-after-rollback"]);
+}
+
+#[test]
+fn schedules_run_again_after_a_metadata_recovery() {
+    for (scenario, counter) in [
+        (Scenario::Schedules, "scheduled-taken-after-recovery"),
+        (Scenario::Calendar, "calendar-runs-after-recovery"),
+        (Scenario::Sets, "set-runs-after-recovery"),
+    ] {
+        scenario.with(&[Feature::Recovery]).assert_reaches(&[counter]);
+    }
+}
+
+#[test]
 fn simulation_covers_compression_repacking_and_container_damage() {
     let counters = [
         "blocks-compressed",

@@ -258,7 +258,7 @@ impl World {
     }
 
     fn operate(&mut self) {
-        if let Some(command) = next_command(&self.meta.state, self.meta.id, self.wanted, EXPORTS) {
+        if let Some(command) = next_command(&self.meta.state, self.meta.id, self.wanted, EXPORTS, true) {
             let name = command.tag().1;
             let wanted = self.wanted;
             let result = self.meta.commit(command);

@@ -15,9 +15,8 @@ use cairn_proto::units::utc;
 use super::oracle::Point;
 use super::{BACKUPS, DELETED_KEPT_MS, SNAPSHOTS};
 use crate::checker::history::Violation;
-use crate::sim::actors::Actor;
 use crate::sim::actors::mover::STORE;
-use crate::sim::process::Process;
+use crate::sim::schedules::{has_late_table, stays_in_trash};
 use crate::sim::world::World;
 
 const IN_WINDOW: &str = "a run starts only in its window, and once";
@@ -59,19 +58,11 @@ fn last_backup(state: &State, id: VolumeId) -> Option<&BackupRecord> {
 }
 
 impl World {
-    /// Checks the scheduled runs and deletions that are new in the state of the metadata server `process`, if that
-    /// state is newer than the last one checked.
-    pub(in crate::sim) fn watch_calendar(&mut self, process: Process) -> Result<(), Violation> {
-        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
-            return Ok(());
-        };
-        if meta.applied() <= self.calendar.checked.0 {
-            return Ok(());
-        }
-        let new = meta.state().clone();
-        let (_, old) = std::mem::replace(&mut self.calendar.checked, (meta.applied(), new.clone()));
+    /// Checks the scheduled runs and deletions that have happened between the states `old` and `new`.
+    pub(in crate::sim) fn check_calendar(&mut self, old: &State, new: &State) -> Result<(), Violation> {
         for (id, before) in old.volumes() {
             match new.volumes().get(id) {
+                Some(after) if has_late_table(before, after) => {}
                 Some(after) => self.check_snapshots(*id, before, after)?,
                 None => {
                     let until_ms = before.trash.and_then(|it| it.until_ms).unwrap_or(0);
@@ -90,7 +81,7 @@ impl World {
                 backups::JobKind::Backup => {
                     // A failed backup is retried within the same window, so a second start is allowed after a failure.
                     let has_failed = old.backups().series_of(id).any(|(_, it)| it.failing().is_some());
-                    let last_ms = last_backup(&old, id).filter(|_| !has_failed).map(|it| it.time_ms);
+                    let last_ms = last_backup(old, id).filter(|_| !has_failed).map(|it| it.time_ms);
                     self.check_start("a backup", id, job.request, last_ms)?;
                 }
                 backups::JobKind::Verify => self.check_start("a verification", id, job.request, None)?,
@@ -131,7 +122,7 @@ impl World {
     ) -> Result<(), Violation> {
         let rules = self.calendar.rules;
         let start_ms = decided_ms(request);
-        let now_ms = self.calendar_ms();
+        let now_ms = self.true_ms();
         let mut visited = self.calendar.visited.iter();
         let fault = if !visited.any(|it| (it.start - SLACK_MS..it.end.min(now_ms) + SLACK_MS).contains(&start_ms)) {
             "which has never been the true time"
@@ -140,7 +131,7 @@ impl World {
         } else if last_ms.is_some_and(|last_ms| rules.day_of(last_ms) == rules.day_of(start_ms)) {
             "for the second time in this window"
         } else {
-            self.count_for_schedules("calendar-runs");
+            self.count_timed_work("calendar-runs", "calendar-runs-after-recovery");
             return Ok(());
         };
         let message = format!("{run} of volume {id} starts at {}, {fault}: {rules:?}", utc(start_ms));
@@ -149,7 +140,7 @@ impl World {
 
     fn check_dropped(&mut self, schedule: &str, id: VolumeId, all: &[Point], index: usize) -> Result<(), Violation> {
         let rules = self.calendar.rules_of(schedule);
-        let Some(reason) = rules.reason_to_keep(all, index, self.calendar_ms() + SLACK_MS) else {
+        let Some(reason) = rules.reason_to_keep(all, index, self.true_ms() + SLACK_MS) else {
             self.count_for_schedules("calendar-dropped");
             return Ok(());
         };
@@ -200,7 +191,7 @@ impl World {
             }
             JobKind::Expire if sent.drop_all => {
                 catalog.expire(&owner, &job.schedule, &Expiry::All);
-                return self.check_final_expiry(id);
+                return self.check_final_expiry(id, job.id);
             }
             JobKind::Expire if job.keep > 0 => catalog.expire(&owner, &job.schedule, &Expiry::Outdated(retention)),
             _ => Vec::new(),
@@ -210,9 +201,17 @@ impl World {
         indexes.try_for_each(|index| self.check_dropped(BACKUPS, id, &points, index))
     }
 
-    fn check_final_expiry(&mut self, id: VolumeId) -> Result<(), Violation> {
-        let purged_ms = self.calendar.purged_ms.get(&id).copied();
-        if purged_ms.is_none_or(|ms| self.calendar_ms() + SLACK_MS < ms + DELETED_KEPT_MS) {
+    fn check_final_expiry(&mut self, id: VolumeId, job: u64) -> Result<(), Violation> {
+        // A mover may complete a job before it learns that a metadata recovery has cancelled it. The ids of the jobs
+        // after a recovery are above the number of its incarnation.
+        let is_cancelled = job <= self.schedules.checked.incarnation().0;
+        let purged = if is_cancelled {
+            &self.calendar.formerly_purged_ms
+        } else {
+            &self.calendar.purged_ms
+        };
+        let purged_ms = purged.get(&id).copied();
+        if purged_ms.is_none_or(|ms| self.true_ms() + SLACK_MS < ms + DELETED_KEPT_MS) {
             let message = format!(
                 "all backups of volume {id} are deleted; it was purged at {:?}",
                 purged_ms.map(utc)
@@ -225,9 +224,9 @@ impl World {
 
     /// Describes a run that is due in the present window and has not happened, or a job that has not ended.
     pub(super) fn missing_run(&self) -> Option<String> {
-        let state = &self.calendar.checked.1;
+        let state = &self.schedules.checked;
         let rules = self.calendar.rules;
-        let now_ms = self.calendar_ms();
+        let now_ms = self.true_ms();
         if let Some(job) = state.backups().open.values().next() {
             return Some(format!("a job is still open: {job:?}"));
         }
@@ -259,10 +258,13 @@ impl World {
     /// Describes a verification or deletion that should have happened by the end of the seed, and has not.
     pub(super) fn missing_upkeep(&self) -> Option<String> {
         let calendar = &self.calendar;
-        let state = &calendar.checked.1;
-        let now_ms = self.calendar_ms();
+        let state = &self.schedules.checked;
+        let now_ms = self.true_ms();
         let stop_ms = calendar.visited.last()?.start;
-        for (id, volume) in state.volumes() {
+        for (id, volume) in state.volumes().iter().filter(|(_, it)| !stays_in_trash(it)) {
+            // Schedules don't delete a snapshot of which a metadata recovery may have missed a clone.
+            let mut deletable = volume.clone();
+            deletable.history.snapshots.retain(|_, it| !it.may_have_clones);
             let backups = calendar
                 .catalogs
                 .get(id)
@@ -270,7 +272,7 @@ impl World {
             if backups.is_empty() {
                 return Some(format!("the store has no backup of volume {id}"));
             }
-            for (schedule, all) in [(BACKUPS, backups), (SNAPSHOTS, snapshot_points(volume))] {
+            for (schedule, all) in [(BACKUPS, backups), (SNAPSHOTS, snapshot_points(&deletable))] {
                 let rules = calendar.rules_of(schedule);
                 if let Some(point) = rules.overdue(&all, now_ms) {
                     return Some(format!(

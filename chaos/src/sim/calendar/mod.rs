@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use cairn_backup::Catalog;
 use cairn_meta::state::command::{ChangeSchedules, Command, TrashVolume, VolumeRef};
-use cairn_meta::state::model::State;
 use cairn_meta::state::samples::create_volume;
 use cairn_meta::state::schedules::{ClusterSchedule, Schedule, ScheduleOptions, Selector, StartWindow};
 use cairn_proto::ids::VolumeId;
@@ -33,7 +32,7 @@ use super::actors::mover::STORE;
 use super::clock::true_unix_ms;
 use super::options::Options;
 use super::process::Process;
-use super::schedules::MOVERS;
+use super::schedules::{MOVERS, stays_in_trash};
 use super::world::World;
 use crate::checker::history::Violation;
 
@@ -70,12 +69,12 @@ pub(super) struct Calendar {
     visited: Vec<Range<u64>>,
     /// Number of volumes that users have requested. It makes their names unique.
     requested: u32,
-    /// The newest state that was checked, with its log index.
-    checked: (u64, State),
     /// The catalog of each volume's backups in the simulated backup store.
     catalogs: BTreeMap<VolumeId, Catalog>,
     /// For each purged volume, the Unix time in milliseconds at which its time in the trash ended.
     purged_ms: BTreeMap<VolumeId, u64>,
+    /// Like `purged_ms`, for the volumes that were purged before a metadata recovery. Their backups no longer expire.
+    formerly_purged_ms: BTreeMap<VolumeId, u64>,
 }
 
 impl Calendar {
@@ -100,10 +99,15 @@ impl Calendar {
             skipped_ms: first_ms - true_unix_ms(Time::ZERO),
             visited: std::iter::once(first_ms..u64::MAX).collect(),
             requested: 0,
-            checked: Default::default(),
             catalogs: BTreeMap::new(),
             purged_ms: BTreeMap::new(),
+            formerly_purged_ms: BTreeMap::new(),
         }
+    }
+
+    /// Records a metadata recovery, which cancels the pending expiries of the backups of deleted volumes.
+    pub(super) fn cancel_expiries(&mut self) {
+        self.formerly_purged_ms.append(&mut self.purged_ms);
     }
 
     /// Returns whether the schedules' start time occurs twice on the day on which the seed's zone turns its clocks
@@ -194,13 +198,18 @@ impl Options {
 
 impl World {
     /// Returns the true Unix time in milliseconds.
-    fn calendar_ms(&self) -> u64 {
-        true_unix_ms(self.now()) + self.calendar.skipped_ms
+    pub(super) fn true_ms(&self) -> u64 {
+        true_unix_ms(self.now())
+            + if self.options.calendar {
+                self.calendar.skipped_ms
+            } else {
+                0
+            }
     }
 
     /// Advances the true time and all wall clocks to `unix_ms`, unless that has passed.
     fn skip_to(&mut self, unix_ms: u64) {
-        let now_ms = self.calendar_ms();
+        let now_ms = self.true_ms();
         let skip_ms = unix_ms.saturating_sub(now_ms);
         self.slots
             .values_mut()
@@ -219,18 +228,28 @@ impl World {
         ));
     }
 
-    /// Skips to the next date if that is due. Then sets the schedules up if they are missing, or else may inject a
-    /// fault, or create or delete a volume.
-    pub(super) fn calendar_turn(&mut self) -> Result<(), Violation> {
+    /// Skips to the next date if that is due.
+    pub(super) fn skip_if_due(&mut self) {
         if self.now() >= self.calendar.leave_at
             && let Some(stop_ms) = self.calendar.stops.pop_front()
         {
             self.skip_to(stop_ms);
         }
-        if self.calendar.checked.1.cluster_schedules().is_empty() {
-            self.distrust_leader();
-            return self.tell_leader(Order::Command(self.calendar.set_schedules()));
+    }
+
+    /// Returns the command that sets the schedules up, if they are missing.
+    pub(super) fn missing_calendar_configuration(&mut self) -> Option<Command> {
+        if !self.schedules.checked.cluster_schedules().is_empty() {
+            return None;
         }
+        if !self.faulting.counts.contains_key("wrong-clock") {
+            self.distrust_leader();
+        }
+        Some(self.calendar.set_schedules())
+    }
+
+    /// May inject a fault, or create or delete a volume.
+    pub(super) fn calendar_turn(&mut self) -> Result<(), Violation> {
         match self.calendar.rng.below(100) {
             0..12 => self.set_wrong_clock(),
             12..13 => self.crash(self.leader_process()),
@@ -246,9 +265,10 @@ impl World {
 
     /// Creates a volume without a guest, or deletes one that has a backup.
     fn replace_spare_volume(&mut self) -> Result<(), Violation> {
+        let volumes = self.schedules.checked.volumes().iter();
+        let spares = volumes.filter(|(id, it)| !self.has_guest(**id) && !stays_in_trash(it));
+        let spares = Vec::from_iter(spares.map(|(id, _)| id));
         let calendar = &mut self.calendar;
-        let has_guest = |id: &VolumeId| self.volumes.iter().any(|volume| volume.created.id == *id);
-        let spares = Vec::from_iter(calendar.checked.1.volumes().keys().filter(|id| !has_guest(id)));
         let command: Command = if spares.len() < 2 {
             calendar.requested += 1;
             create_volume(&format!("spare-{}", calendar.requested), CHUNK_BYTES).into()
@@ -285,7 +305,7 @@ impl World {
         // After the first of these skips, all volumes in the trash must be purged. After the second, their backups must
         // expire.
         for _ in 0..2 {
-            self.skip_to(rules.start_of(rules.day_of(self.calendar_ms()) + 10) + MINUTE);
+            self.skip_to(rules.start_of(rules.day_of(self.true_ms()) + 10) + MINUTE);
             self.pass(STAY.1)?;
             self.await_promise(PROMISE, WORK_BOUND, poll, World::missing_run)?;
         }

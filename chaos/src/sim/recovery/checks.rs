@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_meta::state::State;
+use cairn_meta::state::history::{Snapshot, SnapshotKind};
 use cairn_meta::state::model::Volume;
 use cairn_proto::ids::{
     ClientId, ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, Layer, Revision, VolumeId,
@@ -215,6 +216,31 @@ fn end_bytes(op: &Op) -> u64 {
     (op.sector + op.sectors) * SECTOR_BYTES as u64
 }
 
+/// Describes something that only a backup can restore, and that the record `served` lacks although the backup's record
+/// `saved` has it. Simulated users never change or remove any of these.
+fn lost_from_backup(saved: &Volume, served: &Volume) -> Option<&'static str> {
+    let is_changed = |(layer, old): (&Layer, &Snapshot)| {
+        // A recovery cancels all backup jobs, and lets their snapshots expire.
+        let is_of_job = old.name.starts_with("backup-");
+        served.snapshot(*layer).is_ok_and(|new| {
+            new.name != old.name || new.schedule != old.schedule || (new.expires_ms != old.expires_ms && !is_of_job)
+        })
+    };
+    if !saved.attributes.schedules.is_empty() && saved.attributes.schedules != served.attributes.schedules {
+        Some("its schedules")
+    } else if !saved.attributes.labels.is_empty() && saved.attributes.labels != served.attributes.labels {
+        Some("its labels")
+    } else {
+        let mut live = saved
+            .history
+            .snapshots
+            .iter()
+            .filter(|(_, it)| it.kind == SnapshotKind::Live);
+        live.any(is_changed)
+            .then_some("the name, schedule or expiry of a snapshot")
+    }
+}
+
 impl World {
     /// Records the state of `process` if it is a metadata server, and checks that no generation is granted twice.
     pub(in crate::sim) fn watch_meta(&mut self, process: Process) -> Result<(), Violation> {
@@ -369,7 +395,7 @@ impl World {
                 it.name.clone(),
                 it.allow_single_replica,
                 it.layout,
-                (!self.options.snapshots).then_some(it.layer),
+                (!self.options.snapshots && !self.options.schedules).then_some(it.layer),
                 it.checksum,
             )
         };
@@ -391,6 +417,11 @@ impl World {
             if lasting(served) != lasting(&created.volume) || !has_redundancy || served.size_bytes < needed {
                 let words = format!("{created:?} needs {needed} bytes, and came back as {served:?}");
                 return Err(self.broken("a recovered volume has its name and size", words));
+            }
+            let saved = self.recoveries.source.volumes().get(&created.id);
+            if let Some(what) = saved.and_then(|saved| lost_from_backup(saved, served)) {
+                let words = format!("{saved:?} came back without {what}: {served:?}");
+                return Err(self.broken("a recovery keeps what its backup has", words));
             }
         }
         Ok(())

@@ -18,14 +18,13 @@ use std::time::Duration;
 use cairn_meta::state::State;
 use cairn_meta::state::command::{Command, UnlockSnapshots};
 use cairn_meta::state::recovery::{AdoptVolume, Coverage, DiscardFound, FinishRecovery};
-use cairn_proto::ids::{ClusterIncarnation, DeviceUuid, VolumeId};
+use cairn_proto::ids::{ClusterIncarnation, DeviceUuid, Generation, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_testkit::rng::Rng;
 
 use super::actors::following::Following;
 use super::actors::meta::Order;
-use super::actors::{Input, operator};
-use super::clock::true_unix_ms;
+use super::actors::{Actor, Input, operator};
 use super::msg::{Msg, Request};
 use super::nemesis::FaultKind;
 use super::network::Delivery;
@@ -54,6 +53,13 @@ const GROW_AGAIN_AFTER: Duration = Duration::from_secs(15);
 /// The operator creates no further volume once a seed has this many.
 const VOLUMES_MAX: usize = 4;
 
+/// Longest time for which `work_at_length` runs the simulation before it lets the guests begin more operations.
+const SLOW_LOOK: Duration = Duration::from_secs(4);
+
+/// The position of a metadata state among all states of a seed: its incarnation, and its index in that incarnation's
+/// log.
+pub(super) type LogPosition = (ClusterIncarnation, u64);
+
 /// State of the metadata recoveries in one simulation.
 pub(super) struct Recoveries {
     rng: Rng,
@@ -64,6 +70,8 @@ pub(super) struct Recoveries {
     /// it was replaced.
     misled: BTreeSet<Process>,
     backups: Vec<State>,
+    /// The state from which the last recovery has started.
+    source: State,
     /// Whether the injection of new faults is paused, because the operator has waited for longer than `TIMEOUT`.
     pub(super) is_calm: bool,
     pub(super) seen: checks::Seen,
@@ -76,6 +84,7 @@ impl Recoveries {
             cards: [None, None],
             misled: BTreeSet::new(),
             backups: Vec::new(),
+            source: State::default(),
             is_calm: false,
             seen: checks::Seen::default(),
         }
@@ -96,7 +105,8 @@ impl Recoveries {
         }
     }
 
-    fn incarnation(&self) -> ClusterIncarnation {
+    /// Returns the current incarnation of the metadata.
+    pub(super) fn incarnation(&self) -> ClusterIncarnation {
         self.following(Process::Meta(0)).incarnation()
     }
 }
@@ -122,15 +132,41 @@ impl World {
             }
         }
         self.users.is_careful = false;
+        self.work_at_length()?;
         self.work_up_to(1000)
+    }
+
+    /// Returns the state of `process` and its position, if `process` is a current metadata server that is ahead of
+    /// `seen`.
+    pub(super) fn state_after(&self, process: Process, seen: LogPosition) -> Option<(LogPosition, &State)> {
+        let (Process::Meta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
+            return None;
+        };
+        let position = (meta.state().incarnation(), meta.applied());
+        (position > seen).then(|| (position, meta.state()))
+    }
+
+    /// Runs a share of the phase with faults, if the seed has schedules or remote hosts. These change the metadata only
+    /// rarely, and must do so before each backup, between the backup and the loss, and after the last recovery.
+    fn work_at_length(&mut self) -> Result<(), Violation> {
+        if !self.options.schedules && !self.options.initiators {
+            return Ok(());
+        }
+        let end = self.now() + self.options.faulty / (2 * u32::from(self.options.recoveries) + 1);
+        while self.now() < end {
+            self.work(end.saturating_since(self.now()).min(SLOW_LOOK))?;
+        }
+        Ok(())
     }
 
     fn work_before_loss(&mut self) -> Result<(), Violation> {
         self.users.is_careful = false;
         let with_users_ms = if self.options.snapshots { 2000 } else { 700 };
         self.work_up_to(with_users_ms)?;
+        self.work_at_length()?;
         self.recoveries.backups.extend(self.newest_state().cloned());
         self.create_and_grow()?;
+        self.work_at_length()?;
         if self.options.snapshots {
             self.work_up_to(with_users_ms)?;
         }
@@ -138,12 +174,7 @@ impl World {
         // Wait until each volume has been used. Devices know nothing of a volume that was never attached, so a recovery
         // could not restore it.
         self.wait_until("each volume is used", |world| {
-            let is_used = |volume| {
-                world
-                    .sessions
-                    .iter()
-                    .any(|it| it.volume == volume && it.seal_probed.is_some())
-            };
+            let is_used = |volume| world.was_used_after(volume, Generation::NONE);
             Ok((0..world.options.volumes.len()).all(is_used) && world.are_restores_on_devices())
         })?;
         self.work_up_to(1000)?;
@@ -168,10 +199,39 @@ impl World {
         self.work_up_to(20)
     }
 
+    /// Whether the devices know the volume with the index `volume` from an attachment later than generation `before`.
+    pub(super) fn was_used_after(&self, volume: usize, before: Generation) -> bool {
+        if !self.options.initiators {
+            let mut sessions = self.sessions.iter();
+            return sessions.any(|it| it.volume == volume && it.seal_probed > Some(before));
+        }
+        // Remote hosts have no sessions that would show this, so look at the devices.
+        let id = self.volumes[volume].created.id;
+        let Some(record) = self.newest_state().and_then(|state| state.volumes().get(&id)) else {
+            return false;
+        };
+        let head = record.history.rollback.as_ref().map(|it| it.head);
+        let listings = (0..self.options.nodes).filter_map(|node| self.listing(node));
+        let reports = Vec::from_iter(listings.flat_map(|(_, all)| all).filter(|it| {
+            let has_head = it.table.as_ref().map(|it| it.table.head()) >= head;
+            it.volume == id && it.sealed > before && it.descriptor.is_some() && has_head
+        }));
+        (0..record.layout.stripes()).all(|index| {
+            let has_group = reports
+                .iter()
+                .filter(|it| it.groups.iter().any(|(of, _)| of.0 == index));
+            has_group.count() >= record.quorums().in_sync_min()
+        })
+    }
+
     /// Randomly starts a growth, a take-over or the crash of a client, so that the next step of the recovery is likely
     /// to race with a change of a size, a grant or a configuration.
     fn stir(&mut self) -> Result<(), Violation> {
         for kind in [FaultKind::Grow, FaultKind::TakeOver, FaultKind::KillClient] {
+            // A take-over needs ordinary guests.
+            if kind == FaultKind::TakeOver && self.options.initiators {
+                continue;
+            }
             if self.chance(350) && (kind == FaultKind::Grow || self.options.has_faults()) {
                 self.inject(kind)?;
             }
@@ -181,7 +241,7 @@ impl World {
 
     fn create_and_grow(&mut self) -> Result<(), Violation> {
         let count = self.options.volumes.len();
-        if self.chance(600) && count < VOLUMES_MAX && count == self.volumes.len() {
+        if self.chance(600) && count < VOLUMES_MAX && count == self.volumes.len() && !self.options.initiators {
             let mut volume = self.options.volumes[0].clone();
             let may_drain = self.options.faults.weights[FaultKind::Drain as usize] > 0;
             let places = BTreeSet::from_iter(self.present_nodes().into_iter().map(|node| self.domain(node)))
@@ -269,7 +329,8 @@ impl World {
         let metas = 0..self.options.metas;
         metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
         self.users.lose_metadata();
-        let time_ms = true_unix_ms(self.now());
+        self.recoveries.source = source.clone();
+        let time_ms = self.true_ms();
         let second = (time_ms / 1000).max(self.recoveries.incarnation().unix_s() + 1);
         let incarnation = ClusterIncarnation::at(second, self.recoveries.rng.word() as u32);
         let card = self.setup.recover(source, incarnation, time_ms, self.levels.cluster);
@@ -294,6 +355,7 @@ impl World {
 
     fn start_old_servers(&mut self) -> Result<(), Violation> {
         self.count("old-servers-return");
+        self.initiators.hosts.checker.may_meet_old_servers = true;
         (0..self.options.metas).try_for_each(|index| self.start(Process::OldMeta(index)))?;
         let others = *self.recoveries.rng.pick(&[0, 0, 400]);
         self.mislead(|world, process| {
@@ -392,6 +454,12 @@ impl World {
             // Skip a volume whose descriptor needs the next feature level. It can be adopted only after the leader has
             // raised the level (rule U4).
             for (&volume, found) in state.discovered().iter().filter(|(_, it)| it.deferred.is_none()) {
+                // The users of schedules purge volumes, which an older source of the recovery still lists.
+                if !world.has_guest(volume) && found.coverage(&state.recovery().reported) == Coverage::Missing {
+                    world.count("discard-not-seen");
+                    world.command(DiscardFound { volume }.into())?;
+                    continue;
+                }
                 // A volume can look incomplete because a member never got its replica. All surviving devices have
                 // reported, so accepting the loss must not lose any data.
                 let accept_loss = found.coverage(&state.recovery().reported) != Coverage::Complete;
@@ -414,7 +482,11 @@ impl World {
                 .volumes
                 .iter()
                 .filter(|it| state.volumes().contains_key(&it.created.id));
-            Ok(served.count() == world.options.volumes.len() && state.recovery().newer.is_empty())
+            let has_others = state
+                .discovered()
+                .iter()
+                .any(|(id, it)| !world.has_guest(*id) && it.deferred.is_none());
+            Ok(served.count() == world.options.volumes.len() && state.recovery().newer.is_empty() && !has_others)
         })?;
         self.check_and_grow_again()
     }

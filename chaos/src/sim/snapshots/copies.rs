@@ -40,7 +40,7 @@ impl World {
             .into_iter()
             .try_for_each(|snapshot| self.read_snapshot(snapshot))?;
         self.await_users()?;
-        if self.restores() != restores_read {
+        if self.restores() != restores_read && !self.options.initiators {
             self.read_everything()
         } else {
             Ok(())
@@ -52,7 +52,8 @@ impl World {
         self.volumes.len() as u64 + self.users.counts.get("rolled-back").unwrap_or(&0)
     }
 
-    fn await_users(&mut self) -> Result<(), Violation> {
+    /// Waits until the requests of users and the reads of snapshots have ended.
+    pub(super) fn await_users(&mut self) -> Result<(), Violation> {
         self.collect_network();
         let is_over = |world: &mut World| {
             let mut readers = world.users.readers.values();
@@ -123,6 +124,7 @@ impl World {
                 .taken
                 .iter_mut()
                 .for_each(|it| it.may_vanish |= snapshots.contains(&(it.volume, it.layer)));
+            self.users.deleted.extend(&snapshots);
             let command = DeleteSnapshots {
                 snapshots,
                 when_unused: true,

@@ -14,6 +14,7 @@ use cairn_testkit::rng::Rng;
 
 use super::Taken;
 use crate::checker::history::Violation;
+use crate::initiators::BLOCKS;
 use crate::sim::actors::meta::Order;
 use crate::sim::options::{BYTES_PER_GROUP, Focus};
 use crate::sim::world::World;
@@ -159,12 +160,17 @@ impl World {
         let at = self.any_snapshot(|_| true)?;
         let taken = &mut self.users.taken[at];
         let may_be_lost = self.options.recoveries > 0 && !taken.is_on_devices;
-        if taken.is_source && (may_be_lost || !self.history.is_known(taken.image)) {
+        let is_known = match self.options.initiators {
+            true => self.history.seen(taken.image).len() >= BLOCKS,
+            false => self.history.is_known(taken.image),
+        };
+        if taken.is_source && (may_be_lost || !is_known) {
             return Some(self.read_snapshot(at));
         }
         taken.may_vanish = true;
         let keep_bookmark = self.users.rng.permille(250);
         let snapshots = vec![(taken.volume, taken.layer)];
+        self.users.deleted.extend(&snapshots);
         let command = DeleteSnapshots {
             snapshots,
             keep_bookmark,

@@ -76,6 +76,8 @@ struct Taken {
     span: RangeInclusive<Time>,
     /// The snapshots that this one descends from, including deleted ones.
     ancestors: Vec<usize>,
+    /// The last rollback or the cloning of the volume before this snapshot, as an index of [`Users::restores`].
+    restore: Option<usize>,
     /// Whether a user has asked to clone this snapshot or to roll back to it. The checker must then read all its
     /// content before it may be deleted.
     is_source: bool,
@@ -93,12 +95,21 @@ impl Taken {
     }
 }
 
+/// A rollback or a cloning that the metadata servers have committed.
+struct Restore {
+    volume: VolumeId,
+    /// The snapshot whose content the volume has got, as an index of [`Users::taken`].
+    source: usize,
+    at: Time,
+}
+
 /// State of the simulated users who work with snapshots.
 pub(super) struct Users {
     rng: Rng,
     weights: Vec<u32>,
     requests: Vec<Request>,
     taken: Vec<Taken>,
+    restores: Vec<Restore>,
     /// For each volume, the snapshot from which its current content descends, as an index of `taken`.
     parents: BTreeMap<VolumeId, usize>,
     /// For each volume that was rolled back, its last generation before the last rollback.
@@ -111,6 +122,8 @@ pub(super) struct Users {
     locks: BTreeMap<usize, (ClusterIncarnation, u8)>,
     /// The snapshots that the operator has asked to unlock with the cluster key.
     pub(super) unlocked: BTreeSet<(VolumeId, Layer)>,
+    /// The snapshots that users have asked to delete.
+    deleted: BTreeSet<(VolumeId, Layer)>,
     /// The time until which no new guest is started on each volume.
     resting: BTreeMap<VolumeId, Time>,
     readers: BTreeMap<VolumeHandle, readers::Reader>,
@@ -136,12 +149,14 @@ impl Users {
             rng,
             requests: Vec::new(),
             taken: Vec::new(),
+            restores: Vec::new(),
             parents: BTreeMap::new(),
             rolled_back: BTreeMap::new(),
             restored_sizes: Vec::new(),
             flattening: BTreeSet::new(),
             locks: BTreeMap::new(),
             unlocked: BTreeSet::new(),
+            deleted: BTreeSet::new(),
             resting: BTreeMap::new(),
             readers: BTreeMap::new(),
             readers_made: 0,
@@ -155,6 +170,16 @@ impl Users {
 
     pub(super) fn is_resting(&self, volume: VolumeId, now: Time) -> bool {
         self.resting.get(&volume).is_some_and(|until| *until > now)
+    }
+
+    /// Returns the time of the last rollback or cloning, or zero if there was none.
+    pub(super) fn restored_at(&self) -> Time {
+        self.restores.last().map_or(Time::ZERO, |it| it.at)
+    }
+
+    /// Whether a user has asked to delete the snapshot `layer` of `volume`.
+    pub(super) fn has_deleted(&self, volume: VolumeId, layer: Layer) -> bool {
+        self.deleted.contains(&(volume, layer))
     }
 
     /// Whether somebody has asked for a rollback of this volume.
@@ -230,6 +255,9 @@ impl World {
             Turn::Repeat => {
                 (0..self.users.requests.len()).try_for_each(|number| self.give_order(number))?;
                 (0..self.volumes.len()).try_for_each(|volume| self.repeat_lost_requests(volume))?;
+                if self.options.initiators && self.busy {
+                    self.snapshot_new_clones()?;
+                }
                 if self.options.recoveries > 0 && self.busy {
                     self.look_for_tables();
                 }
@@ -413,6 +441,7 @@ impl World {
             image,
             span,
             ancestors,
+            restore: users.restores.iter().rposition(|it| it.volume == volume),
             is_source: false,
             is_on_devices: false,
             // The snapshot that a rollback keeps expires, and seeds about the calendar skip days.
@@ -443,6 +472,14 @@ impl World {
         self.history
             .restored(asked, id, users.taken[source].image, last.generation);
         users.parents.insert(id, source);
+        users.restores.push(Restore {
+            volume: id,
+            source,
+            at: self.schedule.now(),
+        });
+        if self.options.initiators && id == self.volumes[0].created.id {
+            self.initiators.hosts.roll_back();
+        }
         users.rolled_back.insert(id, last.generation);
         // A metadata recovery may lose a growth that no guest has used, and then also shrinks the snapshots taken after
         // it. So use the volume's actual size if that is smaller.
@@ -466,9 +503,15 @@ impl World {
         let Some(request) = self.users.requests.iter_mut().find(is_meant) else {
             return Ok(());
         };
-        let Some(source) = request.sources.pop().map(|source| &self.users.taken[source]) else {
+        let Some(source) = request.sources.pop() else {
             return Ok(());
         };
+        self.users.restores.push(Restore {
+            volume: id,
+            source,
+            at: self.schedule.now(),
+        });
+        let source = &self.users.taken[source];
         request.is_open = false;
         self.history.restored(request.asked, id, source.image, Generation::NONE);
         let mut options = self.options.volumes[self.index_of(source.volume)].clone();
@@ -525,11 +568,7 @@ impl World {
 
     /// Whether the devices know of all rollbacks, and of all snapshots that were cloned or rolled back to.
     pub(super) fn are_restores_on_devices(&self) -> bool {
-        let is_used = |(id, before): (&VolumeId, &Generation)| {
-            self.sessions
-                .iter()
-                .any(|it| it.volume == self.index_of(*id) && it.seal_probed > Some(*before))
-        };
+        let is_used = |(id, before): (&VolumeId, &Generation)| self.was_used_after(self.index_of(*id), *before);
         self.users
             .requests
             .iter()

@@ -43,8 +43,6 @@ pub enum Reason {
     },
     /// The combination or the expectation is self-contradictory, so there is nothing to test. The text says why.
     Contradiction(&'static str),
-    /// Cairn's guarantees cover this case, but the simulator can't test it yet. The text says why.
-    Gap(&'static str),
 }
 
 impl Reason {
@@ -64,7 +62,6 @@ impl fmt::Display for Reason {
         match self {
             Reason::Guide { page, quote } => write!(f, "{page}: \"{quote}\""),
             Reason::Contradiction(text) => f.write_str(text),
-            Reason::Gap(text) => write!(f, "GAP OF THE SIMULATOR: {text}"),
         }
     }
 }
@@ -250,24 +247,9 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         ),
     },
     Exclusion {
-        one: parts![S::Sets, S::Initiators],
-        other: &[Part::Case("clones and rollbacks (`use_sets`, `use_initiators`)")],
-        reason: Reason::Gap("The checkers of sets and of remote hosts follow a fixed list of volumes and their writes."),
-    },
-    Exclusion {
-        one: parts![S::Schedules, S::Calendar, S::Sets],
-        other: parts![F::Recovery],
-        reason: Reason::Gap("The checkers of schedules follow one log, and don't know what a recovery may drop."),
-    },
-    Exclusion {
         one: parts![S::Initiators],
         other: parts![F::NamedGuests, F::Scans, F::LastingPartition],
         reason: Reason::Contradiction("These features act on ordinary guests, and the remote hosts take their place."),
-    },
-    Exclusion {
-        one: parts![S::Initiators],
-        other: parts![F::Recovery],
-        reason: Reason::Gap("The checker of remote hosts follows one log. Unit and end-to-end tests recover such volumes."),
     },
 ];
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_api::internal::{InitiatorGrant, TargetUpdate};
 use cairn_client::core::api::{Action, Event, VolumeDescription, VolumeHandle};
 use cairn_client::fencing::api::{GuestAction, GuestEvent, PathEvent, SessionId};
-use cairn_proto::ids::GuestName;
+use cairn_proto::ids::{ClusterIncarnation, GuestName};
 use cairn_proto::time::Time;
 
 use super::{ClientActor, Ctx, Output};
@@ -20,7 +21,8 @@ pub(super) struct Frontend {
     /// The handle under which the volume is open, or was last open.
     handle: VolumeHandle,
     is_closing: bool,
-    is_registered: bool,
+    /// The incarnation of the metadata with which the export has registered. A recovery may lose the registration.
+    registered_with: Option<ClusterIncarnation>,
     /// The requests in flight that ask the leader whether a remote host may connect, by call. Each has the connection
     /// (path) and the index of the host.
     admissions: BTreeMap<u64, (SessionId, usize)>,
@@ -39,7 +41,7 @@ impl Frontend {
             portal,
             handle: VolumeHandle(0),
             is_closing: false,
-            is_registered: false,
+            registered_with: None,
             admissions: BTreeMap::new(),
             admitted: BTreeMap::new(),
             report: None,
@@ -151,7 +153,7 @@ impl ClientActor {
         };
         frontend.report_at = ctx.now + REPORT_INTERVAL;
         let names = frontend.portal.names();
-        let request = match frontend.is_registered {
+        let request = match frontend.registered_with == Some(ctx.following.incarnation()) {
             true => Request::Initiators(frontend.portal.report()),
             false => Request::Command(frontend.portal.registration().into()),
         };
@@ -180,9 +182,10 @@ impl ClientActor {
                     .for_each(|update| self.apply_update(ctx, update));
             }
             Some(Answer::Done { .. }) => {
-                frontend.is_registered = true;
+                frontend.registered_with = Some(ctx.following.sender);
                 frontend.report_at = ctx.now;
             }
+            Some(Answer::Refused(refusal)) if refusal.code == Code::Recovering => {}
             Some(other) => ctx
                 .out
                 .push(Output::Violation(format!("the report of {} ends as {other:?}", ctx.me))),

@@ -296,9 +296,11 @@ fn sim(seeds: Seeds, overrides: &Overrides, json: bool) -> ExitCode {
         if tell {
             let end = if terminal { "\r" } else { "\n" };
             let mut err = std::io::stderr();
+            // A long run may be stopped before it prints its reports.
+            let failed = String::from_iter(totals.failed.iter().map(|it| format!(", seed {} failed", it.seed)));
             let _ = write!(
                 err,
-                "{} seeds, {} failed, {} operations, {:.0} s{end}",
+                "{} seeds, {} failed, {} operations, {:.0} s{failed}{end}",
                 totals.seeds,
                 totals.failed.len(),
                 totals.ops,

@@ -108,14 +108,17 @@ impl Seen {
             .retain(|of, hold| *of != (process, id) || hold.number > number);
     }
 
-    /// Returns the epoch before `epoch` if the only change between them lowered the write quorum (rule RC5). The holder
-    /// learns the new epoch and the lower quorum together, and may then complete a write that it sent under the old
-    /// epoch.
+    /// Returns the first epoch that had the in-sync members of `epoch`, if the write quorum was higher before (rule
+    /// RC5). The holder may learn the lower quorum only together with a later epoch, and then completes a write that it
+    /// has sent to the same members under an earlier one.
     fn epoch_before_lower_quorum(&self, id: GroupId, epoch: Epoch) -> Option<Epoch> {
         let mut newest_first = self.writers.iter().rev().filter(|(key, _)| key.0 == id);
         let (key, (members, _)) = newest_first.find(|((_, (_, of)), _)| *of == epoch)?;
-        let (old_key @ (_, (_, before)), (old_members, _)) = newest_first.next()?;
-        (old_members == members && self.guaranteed[old_key] > self.guaranteed[key]).then_some(*before)
+        let mut earlier = newest_first.clone().map(|(old_key, _)| self.guaranteed[old_key]);
+        let was_higher = earlier.any(|quorum| quorum > self.guaranteed[key]);
+        let unchanged = newest_first.take_while(|(_, (old_members, _))| old_members == members);
+        let ((_, (_, first)), _) = unchanged.last()?;
+        was_higher.then_some(*first)
     }
 
     /// Returns the number of group configurations that have been committed so far.

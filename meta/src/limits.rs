@@ -532,6 +532,9 @@ pub const PLACES_MAX: usize = 4 * META_MEMBERS_MAX;
 pub const READY_ENTRIES: u64 = 1024;
 /// Minimum interval between log entries that record small changes in a device's usage.
 pub const REPORT_INTERVAL_MS: u64 = 30_000;
+/// Interval between log entries that record how far up to [`SWEEP_MAX`] devices have committed. If the leader's memory
+/// is lost in a power failure, a disk's loss of later commits may go unnoticed (rule FD2).
+pub const COMMIT_REPORT_INTERVAL_MS: u64 = 2000;
 /// The capacity of a device varies with the reserves of its store. A rise by at most this many bytes, or by at most 1%,
 /// is not a growth, and waits for [`REPORT_INTERVAL_MS`].
 pub const CAPACITY_NOISE_BYTES: u64 = 64 << 20;

@@ -15,8 +15,8 @@ use crate::leader::Leader;
 use crate::leader::heal::Observations;
 use crate::leader::heal::cursor::Cursor;
 use crate::limits::{
-    EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, NODE_HEARTBEAT_MS, RELEASE_INTERVAL_MS,
-    REPORT_INTERVAL_MS, REPORTS_MAX, TEXT_BYTES_MAX,
+    COMMIT_REPORT_INTERVAL_MS, EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, NODE_HEARTBEAT_MS,
+    RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX, TEXT_BYTES_MAX,
 };
 use crate::state::Refusal;
 use crate::state::collections::watchlist::SweepCursor;
@@ -100,6 +100,9 @@ pub(super) struct DeviceReports {
     urgent: BTreeSet<DeviceId>,
     /// Position of the scan for reports that are due to be committed.
     cursor: SweepCursor<DeviceId>,
+    /// Position of the scan for devices with new commits, and the time of its next step.
+    commit_cursor: SweepCursor<DeviceId>,
+    commits_due_at: Time,
     /// Devices for which an operator has requested a scrub that has not started yet. The value is the number of the
     /// device's latest scrub pass at the time of the request; a higher number shows that the requested scrub has
     /// started.
@@ -385,12 +388,25 @@ impl Leader {
         !self.term.devices.urgent.is_empty()
     }
 
+    /// Returns the devices whose new commits are to be recorded now. They share one timer, and so one log entry.
+    fn due_for_commits(&mut self, now: Time) -> BTreeSet<DeviceId> {
+        let devices = &mut self.term.devices;
+        if now < devices.commits_due_at {
+            return BTreeSet::new();
+        }
+        devices.commits_due_at = now + Duration::from_millis(COMMIT_REPORT_INTERVAL_MS);
+        let all = &devices.all;
+        BTreeSet::from_iter(devices.commit_cursor.next(|from| all.range(from..).map(|(id, _)| *id)))
+    }
+
     /// Returns the device reports to commit now. A report is due immediately if the device has failed or recovered, or
-    /// its fill level has changed by a percentage point. Smaller changes in usage or commit sequence are committed
-    /// periodically.
+    /// its fill level has changed by a percentage point. New commits are recorded within seconds, and smaller changes
+    /// in usage less often.
     pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
         let mut ids = std::mem::take(&mut self.term.devices.urgent);
         let mut due = Vec::new();
+        let due_for_commits = self.due_for_commits(now);
+        ids.extend(&due_for_commits);
         ids.extend(
             self.term
                 .devices
@@ -411,12 +427,14 @@ impl Leader {
             let failed = device.state == DeviceState::Failed;
             let in_use = matches!(device.state, DeviceState::Active | DeviceState::Failed);
             let urgent = in_use && (failed != report.failed || device.is_outdated_by(report));
+            let has_new_commits = device.commit_seq < report.commit_seq;
             let moved = device.used_bytes != report.used_bytes
                 || device.capacity_bytes != report.capacity_bytes
-                || device.commit_seq < report.commit_seq
+                || has_new_commits
                 || (!device.lost_writes && device.problem != report.stored_error());
             let waited = now.saturating_since(tracked.written) >= Duration::from_millis(REPORT_INTERVAL_MS);
-            if (urgent || (moved && waited)) && due.len() < REPORTS_MAX {
+            let is_due = urgent || (moved && waited) || (has_new_commits && due_for_commits.contains(id));
+            if is_due && due.len() < REPORTS_MAX {
                 tracked.written = now;
                 due.push(report.clone());
             }
@@ -472,6 +490,24 @@ mod tests {
         rig.disk(2).capacity_bytes = before + 4096;
         rig.pass(3);
         assert_eq!([capacity(&rig, 1), capacity(&rig, 2)], [2 * before, before]);
+    }
+
+    #[test]
+    fn commits_of_busy_devices_are_recorded_within_seconds_and_share_log_entries() {
+        let mut rig = Rig::new(3);
+        rig.pass(10);
+        let mut steps = BTreeSet::new();
+        for second in 1..=20 {
+            (1..=3).for_each(|number| rig.disk(number).commit_seq = 1000 + second);
+            rig.pass(1);
+            let recorded = [1, 2, 3].map(|number| rig.state().devices()[&device(number)].commit_seq.0);
+            if second >= 3 {
+                assert!(recorded[0] >= 1000 + second - 2, "{recorded:?} after {second} s");
+                assert_eq!(recorded, [recorded[0]; 3], "one log entry has all devices");
+                steps.insert(recorded[0]);
+            }
+        }
+        assert!(steps.len() <= 10, "{steps:?}");
     }
 
     #[test]

@@ -27,8 +27,8 @@ const BEHIND: &str = "node-3";
 const BLOCK: usize = 4096;
 /// The offset of the blocks under test.
 const AT: u64 = 16 * BLOCK as u64;
-/// The metadata servers store a device's number of commits every 30 s, and no command shows when they have.
-const COMMITS_STORED_AFTER: Duration = Duration::from_secs(35);
+/// The metadata servers store a device's number of commits within 3 s, and no command shows when they have.
+const COMMITS_STORED_AFTER: Duration = Duration::from_secs(15);
 
 /// A cluster of three nodes with the volume `demo`, and the command lines of its processes.
 struct Cluster {

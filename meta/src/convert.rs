@@ -643,6 +643,7 @@ pub fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, cluster: &ClusterV
             keys: keys.map(|key| key.0.to_vec()).collect(),
             card: Vec::new(),
             known_commit: cluster.leader.commit_for_holder(cluster.state, &id).0,
+            stored_commit: device.stored_commit().0,
         })
     };
     devices_of(groups).into_iter().filter_map(route).collect()

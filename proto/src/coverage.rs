@@ -169,6 +169,8 @@ marks! {
     DirtyMapsMerged = ("dirty-maps-merged", "V14"),
     /// A holder has asked meta to assign the layers of a deleted branch to the head.
     DeadSpansClosing = ("dead-spans-closing", "V15"),
+    /// The closing of dead spans, or the end of an origin, has waited until meta has stored the members' commits.
+    AmendmentAwaitsStoredCommits = ("amendment-awaits-stored-commits", "FD16"),
     /// An attempt has timed out after it was ready, and the holder has left its end to meta.
     ReadyAttemptOverdue = ("ready-attempt-overdue", "V17"),
     /// A node's digest has differed from that of the leader's copy of its list.

@@ -65,6 +65,9 @@ planted! {
     WatermarkGapIgnored = ("watermark-gap-ignored", "coordinator"),
     /// Planted bug: a holder goes on although a member has writes that it has forgotten (rule FD15).
     ForgottenWritesIgnored = ("forgotten-writes-ignored", "coordinator"),
+    /// Planted bug: a holder has dead spans closed, or an origin ended, before meta has stored the commits that this
+    /// relies on (rule FD16).
+    AmendedBeforeCommitsStored = ("amended-before-commits-stored", "coordinator"),
     /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.

@@ -87,6 +87,7 @@ const HIDDEN: &[Planted] = &[
     Planted::ProbeIgnoresDoubt,
     Planted::WatermarkGapIgnored,
     Planted::ForgottenWritesIgnored,
+    Planted::AmendedBeforeCommitsStored,
     Planted::MoveUnchecked,
     Planted::HomeInUse,
     Planted::MapPageLeavesEarly,

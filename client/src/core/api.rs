@@ -737,6 +737,8 @@ pub struct DeviceEntry {
     pub card: Option<Arc<DeviceCard>>,
     /// The highest commit that the metadata servers know the device to have reached (rule FD3).
     pub known_commit: CommitSeq,
+    /// The highest commit that they have stored, so that they know it after a power failure too (rule FD16).
+    pub stored_commit: CommitSeq,
 }
 
 /// The properties of a volume, as provided by the metadata servers.

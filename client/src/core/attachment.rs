@@ -389,6 +389,9 @@ impl ClientCore {
             if is_recovering {
                 attachment.schedule_recovery_report(now);
             }
+            let stored_commits = entries.iter().map(|entry| (entry.device, entry.stored_commit));
+            let stored_commits = replication::Event::StoredCommits(stored_commits.collect());
+            attachment.coordinator.handle(now, stored_commits);
             attachment.coordinator.handle(now, replication::Event::Meta(reply));
         }
         self.take_addresses(entries);
@@ -418,10 +421,12 @@ impl ClientCore {
 
     fn take_addresses(&mut self, entries: Vec<DeviceEntry>) {
         let now = self.now;
-        for entry in entries {
+        for mut entry in entries {
             let Some(device) = self.devices.get_mut(&entry.device) else {
                 continue;
             };
+            // The commits change with each write, and say nothing about how to reach the device.
+            (entry.known_commit, entry.stored_commit) = Default::default();
             if device.entry != entry {
                 device.entry = entry;
                 device.backoff.reset();

@@ -940,6 +940,7 @@ fn devices(devices: &[internal::DeviceRoute]) -> Result<Vec<DeviceEntry>, MetaEr
                 .collect(),
             card: DeviceCard::decode(&mut Reader::new(&device.card)).ok().map(Arc::new),
             known_commit: CommitSeq(device.known_commit),
+            stored_commit: CommitSeq(device.stored_commit),
         })
     };
     devices.iter().map(entry).collect()

@@ -220,6 +220,9 @@ pub enum Event {
     /// The highest commit of each device that the metadata servers knew of when they granted the volume. Must precede
     /// the first connection (rule FD3).
     KnownCommits(Vec<(DeviceId, CommitSeq)>),
+    /// The highest commit of each device that the metadata servers have stored. Accompanies the result of each
+    /// [`GetConfigs`](MetaQuery::GetConfigs) (rule FD16).
+    StoredCommits(Vec<(DeviceId, CommitSeq)>),
     /// The metadata servers have recorded that the [`GroupWait`] with this number is over, so the group continues without
     /// the data of the awaited devices (rule FD8). May be repeated, and may name a wait that has ended already.
     WaitEnded { group: GroupIndex, number: u32 },

@@ -20,6 +20,9 @@ pub(super) struct Device {
     pages: BTreeMap<Layer, Page>,
     /// The pages whose removal is not durable yet, so that a power cut brings them back.
     pub(super) removed: BTreeMap<Layer, Page>,
+    /// The removed pages whose removal meta has not stored a commit for, so that a faulty disk can bring them back
+    /// unnoticed.
+    pub(super) unreported: BTreeMap<Layer, Page>,
     /// Blocks that were copied from the origin after the last checkpoint.
     pub(super) fresh: BTreeSet<usize>,
 }
@@ -60,7 +63,9 @@ impl Device {
 
     pub(super) fn remove(&mut self) {
         for layer in self.pages_left() {
-            self.removed.extend(self.pages.remove_entry(&layer));
+            let page = self.pages.remove_entry(&layer);
+            self.removed.extend(page);
+            self.unreported.extend(page);
         }
     }
 
@@ -71,6 +76,11 @@ impl Device {
 
     pub(super) fn lose_power(&mut self) {
         self.pages.append(&mut self.removed);
+    }
+
+    /// Loses the removals of which meta has not heard, as a disk that ignores flushes would.
+    pub(super) fn lose_cleanup(&mut self) {
+        self.pages.append(&mut self.unreported);
     }
 
     /// Loses the blocks that were copied from the origin since the last checkpoint, as a disk that ignores flushes
@@ -86,6 +96,7 @@ impl Device {
 
     pub(super) fn drop_replica(&mut self) {
         self.pages.clear();
+        self.unreported.clear();
         self.checkpoint();
     }
 
@@ -102,6 +113,8 @@ impl Device {
         }
         self.remove();
         self.removed.clear();
+        // A disk that loses the removal loses this write too, which is the subject of the model of faulty disks.
+        self.unreported.clear();
         let new = match self.table.views[&view].parent {
             Some(parent) if version == HOLE => self.shown(parent)[block],
             _ => version,

@@ -57,15 +57,19 @@ rules! {
          propose-spans, power b, close-spans";
     Joiners = "V15-joining", "spans are closed while a joining member has their pages",
         "snapshot, write x, calm, release, roll-back 0, delete 1, delete 0, attach-without c, tidy, connect c, calm, \
-         propose-spans, close-spans";
+         report, propose-spans, close-spans";
     NoJoin = "V15-join", "a member begins to join while spans are being closed",
-        "snapshot, write x, calm, release, roll-back 0, delete 1, delete 0, attach-without c, tidy, propose-spans, \
-         connect c, calm, close-spans";
+        "snapshot, write x, calm, release, roll-back 0, delete 1, delete 0, attach-without c, tidy, report, \
+         propose-spans, connect c, calm, close-spans";
     Revision = "V15-revision", "meta closes the spans of a later deletion too",
-        "snapshot, write x, calm, release, roll-back 0, attach, tidy, propose-spans, delete 1, delete 0, close-spans";
+        "snapshot, write x, calm, release, roll-back 0, attach, tidy, report, propose-spans, delete 1, \
+         delete 0, close-spans";
     OnlyRoot = "V15-root", "a view with a parent gets the layers of a deleted line",
         "snapshot, write x, calm, release, roll-back 0, attach, write y, calm, release, roll-back 1, delete 2, \
-         attach-without c, tidy, propose-spans, close-spans";
+         attach-without c, tidy, report, propose-spans, close-spans";
+    Stored = "FD16", "spans are closed before meta has stored the commits of the cleanup",
+        "snapshot, write x, calm, release, roll-back 0, delete 1, delete 0, attach, tidy, propose-spans, close-spans, \
+         lose-cleanup a";
     Copies = "V16", "a copy crosses a merge of views",
         "write x, write y, snapshot, write x, write y, read c, attach-without c, connect c, list c, read c, list c, \
          read c, copy c, cut c, connect c, calm, delete 0, refresh, calm, late c";
@@ -87,7 +91,7 @@ rules! {
         "write x, snapshot, eject c, drop c";
     MarkReplaced = "whole-replaced", "a table never lowers the mark `whole`",
         "snapshot, write x, calm, release, roll-back 0, attach, snapshot, eject c, delete 1, delete 0, refresh, calm, \
-         tidy, propose-spans, close-spans, refresh, connect c, read c";
+         tidy, report, propose-spans, close-spans, refresh, connect c, read c";
     OriginAll = "origin-all", "the origin ends when a quorum has no hole",
         "cut c, flatten, calm, tidy, holes, end-origin";
     OriginJoiners = "origin-joining", "the origin ends while a joining member has a hole",

@@ -64,6 +64,10 @@ verbs! {
     /// The holder dies, and the device loses the copies from the origin since its last checkpoint, although it had
     /// reported them as durable.
     Forget = "forget" "abc",
+    /// The holder dies, and the device loses its removals of pages, unless meta has stored a later commit.
+    LoseCleanup = "lose-cleanup" "abc",
+    /// Meta stores the commit of each device.
+    Report = "report" "",
     Tell = "tell" "",
     Close = "close" "",
     Ready = "ready" "",
@@ -217,6 +221,12 @@ impl World {
                 self.end_holder();
                 self.devices[object].forget();
             }
+            Verb::LoseCleanup => {
+                self.end_holder();
+                self.is_told &= self.devices[object].unreported.is_empty();
+                self.devices[object].lose_cleanup();
+            }
+            Verb::Report => self.devices.iter_mut().for_each(|device| device.unreported.clear()),
             Verb::Commit => self.commit()?,
             Verb::Freeze => self.open_head(self.table.head()),
             Verb::RollBack => self.open_head(snapshot?),
@@ -427,7 +437,11 @@ impl World {
         } else {
             self.in_sync()
         };
-        if asked.iter().all(|device| self.has_nothing_left(*device)) {
+        // The removals that a power cut brings back are the subject of another rule.
+        let is_stored = |device: &Device| device.unreported.keys().all(|layer| device.removed.contains_key(layer));
+        let is_safe =
+            |at: &usize| self.has_nothing_left(*at) && (is_stored(&self.devices[*at]) || !self.has(Rule::Stored));
+        if asked.iter().all(is_safe) {
             (self.spans_proposed, self.holder.closes_spans) = (Some(self.holder.known.revision), true);
         }
     }

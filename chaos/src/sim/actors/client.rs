@@ -730,6 +730,7 @@ fn entries(signer: &Signer, devices: &[(DeviceId, Device)]) -> Vec<DeviceEntry> 
             device: *device,
             addresses: known.addresses.clone(),
             known_commit: known.commit_seq,
+            stored_commit: known.stored_commit(),
             keys: card.iter().flat_map(|card| card.keys()).copied().collect(),
             card,
         }

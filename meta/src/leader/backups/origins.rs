@@ -121,6 +121,7 @@ impl ClusterView<'_> {
             keys: keys.map(|key| key.0.to_vec()).collect(),
             card: Vec::new(),
             known_commit: 0,
+            stored_commit: 0,
             name: format!("mover {}", mover.host),
         }
     }

@@ -12,7 +12,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
-use cairn_proto::ids::{DeviceId, GroupId, NodeId};
+use cairn_proto::ids::{CommitSeq, DeviceId, GroupId, NodeId};
 
 use crate::limits::{GONE_KEPT_MS, MAINTENANCE_MS_MAX};
 use crate::state::cluster::restarts::Server;
@@ -128,6 +128,15 @@ record! {
 }
 
 impl Device {
+    /// Returns the commit up to which a loss of the device's commits is noticed, whatever else fails (rule FD16). After
+    /// one loss, each restart of the device counts as another.
+    pub fn stored_commit(&self) -> CommitSeq {
+        match self.lost_writes {
+            true => CommitSeq::UNPROVABLE,
+            false => self.commit_seq,
+        }
+    }
+
     /// Returns whether the device has been neither replaced nor removed.
     pub fn is_in_use(&self) -> bool {
         matches!(self.state, DeviceState::Active | DeviceState::Failed)

@@ -153,6 +153,8 @@ pub(crate) struct Member {
     pub(crate) view_sync: ViewSync,
     /// Highest count of durable commits that this device has reported.
     pub(crate) commit: CommitSeq,
+    /// Highest count of commits that the metadata servers have stored for this device (rule FD16).
+    pub(crate) stored_commit: CommitSeq,
     /// The device's last start, from its last `Hello`.
     pub(crate) start: Option<DeviceStart>,
     /// True if this client knows that the device has lost commits. It has then used some numbers twice (rule FD2).
@@ -205,6 +207,7 @@ impl Member {
             descriptor_sync: DescriptorSync::Due,
             view_sync: ViewSync::default(),
             commit: CommitSeq(0),
+            stored_commit: CommitSeq(0),
             start: None,
             has_lost_before: false,
             has_unreported_loss: false,
@@ -541,6 +544,15 @@ impl Coordinator {
             self.cx.members[m].has_lost_before |= *commit == CommitSeq::UNPROVABLE;
             for (group, slot) in self.groups_of(m) {
                 self.groups[group].set_known_commit(slot, *commit);
+            }
+        }
+    }
+
+    /// Records the commits that the metadata servers have stored. A recovery of the metadata may have lowered them.
+    pub(super) fn set_stored_commits(&mut self, commits: &[(DeviceId, CommitSeq)]) {
+        for (device, commit) in commits {
+            if let Some(m) = self.cx.members.find(*device) {
+                self.cx.members[m].stored_commit = *commit;
             }
         }
     }

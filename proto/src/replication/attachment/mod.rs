@@ -231,6 +231,7 @@ impl Coordinator {
             Event::Task(task, size) => self.handle_task(task, size),
             Event::Origin { read, blocks } => self.groups[read.group].origin_read(&mut self.cx, read, blocks),
             Event::KnownCommits(commits) => self.set_known_commits(&commits),
+            Event::StoredCommits(commits) => self.set_stored_commits(&commits),
             Event::WaitEnded { group, number } => {
                 if group.index() < self.groups.len() && self.cx.fenced.is_none() {
                     self.groups[group].end_wait(&mut self.cx, number);

@@ -45,6 +45,8 @@ pub(crate) struct ViewState {
     /// back, and treat that part of the history as current again. No device may start joining a replica group
     /// meanwhile, because it could still hold rolled-back blocks, which would then reappear (rule V15).
     pub(crate) closes_spans: bool,
+    /// True if the next amendment waits only until the metadata service has stored the members' commits (rule FD16).
+    awaits_stored_commits: bool,
     /// The next change of the volume's snapshot or clone state to request from the metadata service.
     pub(super) amendment: Option<Amendment>,
     /// Current backoff between calls of `check_views`, which polls the devices' progress with snapshot changes.
@@ -76,6 +78,11 @@ impl ViewSync {
     /// deleted snapshots.
     pub(crate) fn is_cleaned_up(&self) -> bool {
         self.response.as_ref().is_some_and(|response| !response.pages_left)
+    }
+
+    /// Returns a commit that includes all that the device has reported about the current table, if it has responded.
+    pub(crate) fn reported_commit(&self) -> Option<CommitSeq> {
+        self.response.as_ref().map(|response| response.commit)
     }
 
     /// Returns true if the device has reported a durable checkpoint of its store that includes its commit number
@@ -173,7 +180,8 @@ impl Coordinator {
     /// Returns true if the volume must stay attached for background work: taking a snapshot, applying snapshot changes
     /// on the devices, copying a clone's parent snapshot into it, or confirming a change of the number of replicas.
     pub fn has_background_work(&self) -> bool {
-        self.applied_revision().is_none() || self.cx.views.closes_spans || self.cx.flattens() || !self.policy.is_idle()
+        let is_amending = self.cx.views.closes_spans || self.cx.views.awaits_stored_commits;
+        self.applied_revision().is_none() || is_amending || self.cx.flattens() || !self.policy.is_idle()
     }
 
     /// Returns the progress of making a clone independent by copying its parent snapshot into it: the number of the
@@ -430,22 +438,36 @@ impl Coordinator {
     }
 
     fn next_amendment(&mut self) -> Option<Amendment> {
+        self.cx.views.awaits_stored_commits = false;
         if let Some(number) = self.attempts.overdue(self.cx.now) {
             return Some(Amendment::EndAttempt(number));
         }
-        let table = &self.cx.views.table;
         let is_tidy = || self.groups.values().all(|group| group.is_cleaned_up(&self.cx));
-        if self.cx.views.closes_spans || (table.can_close_spans() && is_tidy()) {
+        let may_close_spans = self.cx.views.table.can_close_spans() && is_tidy();
+        if self.cx.views.closes_spans || (may_close_spans && self.check_commits_are_stored()) {
             coverage::hit(Mark::DeadSpansClosing);
             self.cx.views.closes_spans = true;
-            return Some(Amendment::CloseSpans(table.revision()));
+            return Some(Amendment::CloseSpans(self.cx.views.table.revision()));
         }
         let is_flat = self.is_filled()
             && self
                 .groups
                 .values()
                 .all(|group| group.without_checkpoint(&self.cx).is_empty());
-        is_flat.then(|| Amendment::EndOrigin(self.groups.values().map(|group| group.config().epoch).collect()))
+        (is_flat && self.check_commits_are_stored())
+            .then(|| Amendment::EndOrigin(self.groups.values().map(|group| group.config().epoch).collect()))
+    }
+
+    /// Returns true if the metadata service would notice a disk that loses its cleanup or its copies from the origin
+    /// (rule FD16). Otherwise asks it again.
+    fn check_commits_are_stored(&mut self) -> bool {
+        let are_stored = self.groups.values().all(|group| group.are_commits_stored(&self.cx))
+            || self.cx.has_bug(Planted::AmendedBeforeCommitsStored);
+        if !are_stored {
+            coverage::hit(Mark::AmendmentAwaitsStoredCommits);
+            (self.cx.views.awaits_stored_commits, self.cx.meta.needs_refresh) = (true, true);
+        }
+        are_stored
     }
 }
 

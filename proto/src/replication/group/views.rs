@@ -100,6 +100,18 @@ impl Group {
             && self.writers().iter().all(is_tidy)
     }
 
+    /// Returns true if the metadata servers have stored, for each member, the commit of its last response to the table.
+    /// That commit includes the cleanup and the checkpoint which the response reports (rule FD16).
+    pub(crate) fn are_commits_stored(&self, cx: &Context) -> bool {
+        self.writers().iter().all(|slot| {
+            let member = &cx.members[self.member_at(slot)];
+            member
+                .view_sync
+                .reported_commit()
+                .is_some_and(|it| it <= member.stored_commit)
+        })
+    }
+
     /// Updates the group's per-snapshot state, such as the blocks that replicas lack, after snapshots in the previous
     /// list `old` were deleted. That state moves to the child that inherits each snapshot's blocks (rule V14), and
     /// in-flight block listings and copies are invalidated (rule V16). Sends nothing, because devices must receive the

@@ -12,6 +12,8 @@ pub(super) struct Meta {
     pub(super) configs: Vec<GroupConfig>,
     /// Who asks is not answered, and nothing is done.
     pub(super) down: bool,
+    /// The index of a device whose heartbeats do not arrive, so that its commits are not stored.
+    pub(super) unheard: Option<usize>,
     /// How many copies the groups need for what.
     pub(super) quorums: Quorums,
     /// That each group should have.
@@ -29,6 +31,7 @@ impl Meta {
             generation: Generation::NONE,
             configs: vec![config; usize::from(groups)],
             down: false,
+            unheard: None,
             lineage: Lineage::default(),
             quorums: Quorums {
                 write_quorum: 2,

@@ -179,10 +179,31 @@ fn the_origin_ends_when_each_member_has_all_of_it_in_a_checkpoint(limits: Replic
     }
 }
 
+fn origin_ends_only_when_meta_has_stored_the_commits_of_all_members(limits: ReplicationLimits) {
+    let mut world = clone_of_a_small_origin(limits, true);
+    world.meta.unheard = Some(1);
+    world.pace(0, Pace::Unlimited);
+    wait(&mut world, 10_000);
+    assert!(world.devices.iter().all(|device| device.blocks.len() == 20));
+    assert!(world.meta.lineage.origin_size.is_some());
+    world.meta.unheard = None;
+    world.run_until("flat", |world| world.meta.lineage.origin_size.is_none());
+}
+
+fn dead_spans_close_only_when_meta_has_stored_the_commits_of_all_members(limits: ReplicationLimits) {
+    let mut world = with_dead_span(limits);
+    world.meta.unheard = Some(1);
+    attach(&mut world);
+    wait(&mut world, 10_000);
+    assert_eq!(world.meta.lineage.views.table.dead_spans(), 1);
+    world.meta.unheard = None;
+    world.run_until("closed", |world| world.meta.lineage.views.table.dead_spans() == 0);
+}
+
 #[test]
 fn snapshot_scenarios_pass_and_detect_their_planted_bugs() {
     use crate::planted::{BUILT_IN, Planted};
-    let stories: [(fn(ReplicationLimits), Planted); 5] = [
+    let stories: [(fn(ReplicationLimits), Planted); 7] = [
         (the_cut_parts_open_writes_from_later_ones, Planted::EarlyProposal),
         (the_cut_parts_open_writes_from_later_ones, Planted::LateTable),
         (
@@ -196,6 +217,14 @@ fn snapshot_scenarios_pass_and_detect_their_planted_bugs() {
         (
             the_origin_ends_when_each_member_has_all_of_it_in_a_checkpoint,
             Planted::OriginEndedEarly,
+        ),
+        (
+            origin_ends_only_when_meta_has_stored_the_commits_of_all_members,
+            Planted::AmendedBeforeCommitsStored,
+        ),
+        (
+            dead_spans_close_only_when_meta_has_stored_the_commits_of_all_members,
+            Planted::AmendedBeforeCommitsStored,
         ),
     ];
     for (story, planted) in stories {
@@ -359,8 +388,8 @@ fn device_without_sync_marks_gets_one_after_newest_snapshot_is_deleted() {
 }
 
 /// Returns a detached volume that was rolled back, and whose snapshots are all deleted.
-fn with_dead_span() -> World {
-    let mut world = attached(usual());
+fn with_dead_span(limits: ReplicationLimits) -> World {
+    let mut world = attached(limits);
     let kept = snapshot(&mut world);
     write(&mut world, 0);
     assert!(world.release(0));
@@ -376,7 +405,7 @@ fn with_dead_span() -> World {
 
 #[test]
 fn dead_spans_stay_open_while_a_block_is_lost() {
-    let mut world = with_dead_span();
+    let mut world = with_dead_span(usual());
     world.may_be_lost = true;
     world.devices[1].is_lazy = true;
     let h = attach(&mut world);
@@ -395,7 +424,7 @@ fn dead_spans_stay_open_while_a_block_is_lost() {
 
 #[test]
 fn deleted_view_stays_in_the_table_until_all_members_have_removed_its_pages() {
-    let mut world = with_dead_span();
+    let mut world = with_dead_span(usual());
     world.devices[1].is_lazy = true;
     attach(&mut world);
     wait(&mut world, 5000);

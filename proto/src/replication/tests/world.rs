@@ -655,6 +655,9 @@ impl World {
         };
         self.check_durable();
         if matches!(told, MetaQueryResult::Configs { .. }) && generation == self.meta.generation {
+            let heard = (0..self.devices.len()).filter(|d| self.meta.unheard != Some(*d));
+            let commits = heard.map(|d| (self.devices[d].id, CommitSeq(self.devices[d].commit)));
+            self.tell(h, Event::StoredCommits(commits.collect()));
             self.tell(h, Event::Lineage(ClusterIncarnation(0), self.meta.lineage.clone()));
         }
         self.tell(h, Event::Meta(told));

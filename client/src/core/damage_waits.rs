@@ -19,10 +19,8 @@ pub(super) struct DamageWaits(BTreeMap<GroupIndex, (Epoch, Time)>);
 impl DamageWaits {
     /// Returns true if a read that has found a block damaged on all in-sync members of `config` must be retried.
     pub(super) fn should_wait(&mut self, now: Time, group: GroupIndex, config: &GroupConfig) -> bool {
-        // The destination of a move has only what the in-sync members have given it.
-        let destination = config.moving.map(|moving| moving.to);
-        let mut others = config.stale.iter().chain(&config.joining);
-        if others.all(|device| Some(*device) == destination) {
+        // The destination of a move counts too, because a former member returns to a complete group in that way.
+        if config.stale.is_empty() && config.joining.is_empty() {
             return false;
         }
         let fresh = (config.epoch, now + DAMAGE_WAIT_MAX);
@@ -31,5 +29,33 @@ impl DamageWaits {
             *wait = fresh;
         }
         now < wait.1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{DeviceId, DeviceUuid};
+    use cairn_proto::replication::Move;
+
+    use super::*;
+
+    #[test]
+    fn read_waits_for_a_former_member_that_returns_as_the_destination_of_a_move() {
+        let [from, to] = [1, 2].map(|number| DeviceId {
+            uuid: DeviceUuid([number; 16]),
+            ..DeviceId::default()
+        });
+        let complete = GroupConfig {
+            in_sync: vec![from],
+            ..GroupConfig::default()
+        };
+        let returning = GroupConfig {
+            joining: vec![to],
+            moving: Some(Move { from, to }),
+            ..complete.clone()
+        };
+        let mut waits = DamageWaits::default();
+        assert!(waits.should_wait(Time::ZERO, GroupIndex(0), &returning));
+        assert!(!waits.should_wait(Time::ZERO, GroupIndex(0), &complete));
     }
 }

@@ -395,7 +395,6 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
             break;
         }
         let is_move = matches!(want, MembershipChange::Move(_));
-        let mut next_move = None;
         let (lost, spare) = match want {
             MembershipChange::Add if searches.next().is_none() => break,
             MembershipChange::Add => {
@@ -413,9 +412,12 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                     continue;
                 }
                 // A holder lets a device join a complete group only as the destination of a move.
-                next_move = move_back(state, (id, group), awaited);
-                *queue.filling.entry(awaited).or_default() += 1;
-                queue.in_progress += 1;
+                if let Some(command) = move_back(state, (id, group), awaited) {
+                    *queue.filling.entry(awaited).or_default() += 1;
+                    queue.in_progress += 1;
+                    replacements.push(command);
+                    continue;
+                }
                 (awaited, None)
             }
             MembershipChange::Remove(lost) => (lost, None),
@@ -468,7 +470,6 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 cause,
             }),
         });
-        replacements.extend(next_move);
     }
     replacements
 }

@@ -19,7 +19,6 @@ use super::observations::Observations;
 use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX};
 use crate::state::command::{Command, MoveMember};
 use crate::state::model::{Group, MovePurpose, State};
-use crate::state::placement::would_be_apart;
 
 /// The cause of a move that puts a late replica back into its group.
 const REINSTATEMENT_CAUSE: &str = "the volume has corrupt blocks, and the target device may have intact copies of them";
@@ -190,20 +189,24 @@ pub(super) fn is_awaited(
     may_rejoin && is_former_member(group, device) && (view.may_repair(id, device) || view.is_unknown(device, now))
 }
 
-/// Returns the move that puts the ejected member `device` back into group `id`, which is complete without it. The
-/// destination of a move must be new to the group, so this command must directly follow the one that removes `device`.
+/// Returns the move that puts the ejected member `device` back into group `id`, which is complete without it.
+/// Returns `None` if the device can't take the place of any member.
 pub(super) fn move_back(state: &State, (id, group): (GroupId, &Group), device: DeviceId) -> Option<Command> {
+    let volume = &state.volumes()[&id.volume];
+    let mut unlisted = group.clone();
+    unlisted.stale.retain(|it| *it != device);
     let from = group.in_sync.iter().copied().find(|from| {
-        let mut without = group.clone();
+        let mut without = unlisted.clone();
         without.in_sync.retain(|it| it != from);
-        without.stale.retain(|it| *it != device);
-        would_be_apart(state, id, &without, *from, device)
+        state
+            .check_spare(id, volume, &unlisted, &without, (Some(*from), device))
+            .is_ok()
     })?;
     coverage::hit(Mark::LateReplicaReinstated);
     let command = MoveMember {
         volume: id.volume,
         index: id.index,
-        epoch: Epoch(group.epoch.0 + 1),
+        epoch: group.epoch,
         from,
         to: device,
         purpose: MovePurpose::Safety,

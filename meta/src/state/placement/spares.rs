@@ -483,7 +483,11 @@ impl<'a> Vacancy<'a> {
     /// Returns whether the disk `spare` is new to the group: the group does not list it, and none of the group's other
     /// devices is the same disk before it was reformatted.
     fn is_new(&self, spare: &DeviceId) -> bool {
-        !self.listed.contains(spare) && self.others.iter().all(|other| other.uuid != spare.uuid)
+        !self.listed.contains(spare) && self.is_another_disk(spare)
+    }
+
+    fn is_another_disk(&self, spare: &DeviceId) -> bool {
+        self.others.iter().all(|other| other.uuid != spare.uuid)
     }
 }
 
@@ -505,16 +509,8 @@ pub(crate) fn is_apart(
     spare: DeviceId,
 ) -> bool {
     let vacancy = Vacancy::between(state, id, without, replaced);
-    vacancy.is_new(&spare) && has_free_domain(state, &vacancy, &spare)
-}
-
-/// Like [`is_apart`], for a device that the group still lists, and that `without` does not.
-pub(crate) fn would_be_apart(state: &State, id: GroupId, without: &Group, replaced: DeviceId, spare: DeviceId) -> bool {
-    has_free_domain(state, &Vacancy::between(state, id, without, Some(replaced)), &spare)
-}
-
-fn has_free_domain(state: &State, vacancy: &Vacancy<'_>, spare: &DeviceId) -> bool {
-    Site::of(state, spare).is_some_and(|site| !vacancy.taken.contains(&site.domain(vacancy.rule.spread)))
+    let is_free = |site: Site<'_>| !vacancy.taken.contains(&site.domain(vacancy.rule.spread));
+    vacancy.is_another_disk(&spare) && Site::of(state, &spare).is_some_and(is_free)
 }
 
 /// Returns an upper bound on the size of a replica whose size was not reported: it cannot exceed the used bytes of any

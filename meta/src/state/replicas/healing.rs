@@ -132,7 +132,7 @@ impl State {
 
     /// Checks that `spare` may replace `lost` in a group, or be added to it. `now` is the current configuration, and
     /// `without` is that configuration minus the replaced device.
-    pub(super) fn check_spare(
+    pub(crate) fn check_spare(
         &self,
         id: GroupId,
         volume: &Volume,
@@ -203,9 +203,12 @@ impl State {
         if now.in_sync.len() < usize::from(volume.replicas) || now.moving.is_some() {
             return refuse("cannot move a replica while the group is degraded or another move is in progress");
         }
+        // An ejected member returns in one step, because reads of lost blocks fail while it is not listed (rule FD7).
+        let mut now = now.clone();
+        now.stale.retain(|device| *device != to || now.rebuilding.contains(&to));
         let mut next = now.clone();
         next.in_sync.retain(|device| *device != from);
-        self.check_spare(id, volume, now, &next, (Some(from), to))?;
+        self.check_spare(id, volume, &now, &next, (Some(from), to))?;
         next.in_sync = now.in_sync.clone();
         next.epoch = Epoch(now.epoch.0 + 1);
         next.stale.push(to);

@@ -128,6 +128,7 @@ fn with_one_absent() -> Story {
 #[test]
 fn absent_member_of_a_damaged_volume_stays_listed_until_it_is_compared() {
     let mut story = with_one_absent();
+    let epoch = story.group().epoch;
     story.alive.push(3);
     for _ in 0..5 {
         story.pass_with(None, 1);
@@ -135,6 +136,7 @@ fn absent_member_of_a_damaged_volume_stays_listed_until_it_is_compared() {
     }
     let moving = story.group().moving.expect("it takes a place");
     assert_eq!(moving.to, device(3));
+    assert_eq!(story.group().epoch.0, epoch.0 + 1, "no configuration lacks it");
     let left: Vec<u8> = [1, 2, 3, 4].into_iter().filter(|n| device(*n) != moving.from).collect();
     story.configure(&[1, 2, 4], &[3]);
     story.configure(&left, &[]);

@@ -29,6 +29,8 @@ pub(super) enum Step {
     Register,
     /// Each guest submits a write and fills its queue, so that I/O is in flight at the power cut.
     Burst,
+    /// The guests submit nothing more for this time, so that each device's last batch is acknowledged (rule FD1).
+    Drain(Duration),
     /// The power fails.
     Cut,
 }
@@ -117,9 +119,14 @@ impl World {
                 // Sometimes pause before the power cut. An idle device confirms its last batch of writes, and then
                 // treats damage to that batch as corruption and not as a torn write (rule FD6).
                 let idle = Duration::from_millis(*self.outages.rng.pick(&[0, 0, 250]));
-                let pause = idle + self.outages.rng.span(write / 2, write * 4);
+                let mut pause = idle + self.outages.rng.span(write / 2, write * 4);
+                if self.outages.rng.permille(400) {
+                    pause = self.outages.rng.span(write * 2, write * 8);
+                    self.later(Duration::ZERO, Strike::Outage(Step::Drain(pause)));
+                }
                 self.later(pause, Strike::Outage(Step::Cut));
             }
+            Step::Drain(span) => self.bad_disk.quiet_until = self.bad_disk.quiet_until.max(self.now() + span),
             Step::Cut => self.cut_power(),
         }
     }

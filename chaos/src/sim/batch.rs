@@ -112,13 +112,18 @@ pub fn run_batch(seeds: Seeds, overrides: &Overrides, progress: impl FnMut(&Tota
 /// Maximum number of seeds that [`Overrides::assert_reaches`] tries.
 const REACH_SEEDS_MAX: u64 = 400;
 
+/// Returns the number in `CAIRN_SEED_OFFSET`, which tests add to each seed. They must pass with any offset.
+fn test_seed_offset() -> u64 {
+    std::env::var("CAIRN_SEED_OFFSET").map_or(0, |it| it.parse().expect("CAIRN_SEED_OFFSET is a number"))
+}
+
 impl Overrides {
     /// Runs one seed.
     ///
     /// # Panics
     /// If it violates a promise.
     pub fn assert_passes(&self, seed: u64) -> Report {
-        let (report, _) = run_seed(seed, self, Keep::Hash);
+        let (report, _) = run_seed(seed + test_seed_offset(), self, Keep::Hash);
         if let Some(violation) = &report.broken {
             panic!(
                 "{}\nbroken promise: {}\n{}\n{}\nreplay: {}",
@@ -126,10 +131,10 @@ impl Overrides {
                 violation.promise,
                 violation.message,
                 violation.story.join("\n"),
-                self.replay(seed)
+                self.replay(report.seed)
             );
         }
-        report
+        Report { seed, ..report }
     }
 
     /// Runs seeds until each of `counters` has been above zero in at least one of them, and returns the last report. A

@@ -165,10 +165,19 @@ excuses! {
             quote: "| two replicas, permanently | block |",
         },
     };
+    SLOW_UNTIL_EJECTION = Excuse {
+        name: "slow-until-ejection",
+        what: "an operation that waits for the only faulty node, in a volume that may need all its current replicas",
+        when: "until that node is ejected",
+        reason: Reason::Guide {
+            page: "operate/changes.md",
+            quote: "If one fails then, writes wait until it is ejected",
+        },
+    };
     SLOW_WITH_ONE_FAULT = Excuse {
         name: "slow-with-one-fault",
         what: "an operation that takes 100 ms longer than the seed's latencies explain, with only one node at fault",
-        when: "for 5 s after an attach or a growth, or until the ejection if the volume can then continue with a single replica",
+        when: "for 5 s after an attach or a growth",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
             quote: "I/O on an attached volume never waits for a single replica",

@@ -58,18 +58,11 @@ impl Changes {
         }
     }
 
-    /// Returns each redundancy that volume `id` may have had until `end`, or `None` if no change of it was requested.
-    /// A holder uses a higher quorum before the new replicas are there (rule RC2).
+    /// Returns the initial redundancy of volume `id` and each that was requested until `end`, oldest first. `None` if no
+    /// change of it was requested.
     pub(super) fn redundancies_until(&self, id: VolumeId, end: Time) -> Option<Vec<Redundancy>> {
         let requests = self.requests.get(&id)?.iter().filter(|(at, _)| *at <= end);
-        let with_fewest_replicas = requests.scan(u8::MAX, |fewest, (_, it)| {
-            *fewest = it.replicas.min(*fewest);
-            Some(Redundancy {
-                replicas: *fewest,
-                ..*it
-            })
-        });
-        Some(with_fewest_replicas.collect())
+        Some(requests.map(|(_, it)| *it).collect())
     }
 
     /// Returns the highest write quorum of volume `id`, or `None` if no change of it was requested.

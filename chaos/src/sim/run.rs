@@ -7,7 +7,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use cairn_meta::state::State;
-use cairn_meta::state::replicas::redundancy::Redundancy;
 use cairn_proto::coverage;
 use cairn_proto::ids::{ChunkIndex, VolumeId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
@@ -15,7 +14,7 @@ use cairn_proto::time::Time;
 
 use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
-use super::excuses::{GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_WITH_ONE_FAULT};
+use super::excuses::{GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_UNTIL_EJECTION, SLOW_WITH_ONE_FAULT};
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
@@ -567,15 +566,21 @@ impl World {
     fn wait_bound(&self, id: VolumeId, end: Time) -> Option<Duration> {
         let known = self.volumes.iter().find(|known| known.created.id == id)?;
         let volume = &known.created.volume;
-        let bound = |it: Redundancy| match it.replicas > it.write_quorum {
-            true => Some(WAIT_BOUND),
-            // Once the faulty node is ejected, the others are enough.
-            false if volume.allow_single_replica && it.replicas > 1 => Some(WAIT_BOUND + self.setup.eject_after()),
-            false => None,
-        };
+        let until_ejection = WAIT_BOUND + self.setup.eject_after();
         let all = self.changes.redundancies_until(id, end);
-        let mut all = all.unwrap_or_else(|| vec![volume.redundancy()]).into_iter();
-        all.try_fold(WAIT_BOUND, |longest, it| Some(longest.max(bound(it)?)))
+        let (mut longest, mut fewest_replicas) = (WAIT_BOUND, u8::MAX);
+        for it in all.unwrap_or_else(|| vec![volume.redundancy()]) {
+            fewest_replicas = fewest_replicas.min(it.replicas);
+            let may_eject = it.replicas > it.write_quorum || (volume.allow_single_replica && it.replicas > 1);
+            if !may_eject {
+                return None;
+            }
+            // A holder uses a higher quorum before the new replicas are there (rule RC2).
+            if fewest_replicas <= it.write_quorum {
+                longest = until_ejection;
+            }
+        }
+        Some(longest)
     }
 
     /// Checks that no operation has waited for long, in a seed in which only one node is ever at fault.
@@ -591,7 +596,7 @@ impl World {
             let line = self.history.line_of(op.volume);
             let overlaps =
                 |(id, at): &(VolumeId, Time)| line.contains(id) && *at <= ended && op.called.1 <= *at + bound;
-            bound > WAIT_BOUND || self.attaches.iter().any(overlaps)
+            self.attaches.iter().any(overlaps)
         };
         let waited = |op: &Op| {
             let end = op.ended.as_ref()?.1;
@@ -600,7 +605,10 @@ impl World {
             let is_excused = span <= usual
                 || self
                     .excused
-                    .by(SLOW_WITH_ONE_FAULT, span <= bound && may_wait(op, bound));
+                    .by(SLOW_WITH_ONE_FAULT, span <= WAIT_BOUND && may_wait(op, WAIT_BOUND))
+                || self
+                    .excused
+                    .by(SLOW_UNTIL_EJECTION, bound > WAIT_BOUND && span <= bound);
             (!is_excused).then_some((span, op.number))
         };
         let Some((span, number)) = self.history.ops().iter().filter_map(waited).max() else {

@@ -139,7 +139,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     },
     Exclusion {
         one: parts![S::SingleFault, S::Overflows],
-        other: &[Part::Case("a bound on I/O that may need all replicas, as during a raise of the quorum (`wait_bound`)")],
+        other: &[Part::Case("a bound on I/O of a volume whose write quorum is all its replicas (`wait_bound`)")],
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
             quote: "These guarantees apply to the default configuration: three replicas on different hosts, and a write \

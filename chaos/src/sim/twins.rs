@@ -107,7 +107,10 @@ impl World {
         let Some(device) = state.devices().get(&id) else {
             return Ok(());
         };
-        let node = &state.nodes()[&device.node];
+        // A recovery of the metadata may know the device before its node has registered.
+        let Some(node) = state.nodes().get(&device.node) else {
+            return Ok(());
+        };
         let copy = DeviceRegistration {
             id,
             addresses: match plan.has_same_address {

@@ -449,6 +449,9 @@ pub const EAGER_DEVICES_MAX: usize = 64;
 pub const ROOM_REPLICAS_MAX: usize = 4096;
 /// Time without a heartbeat after which a storage node counts as down.
 pub const NODE_SILENCE_MS: u64 = 5000;
+/// Time between two ticks of the leader from which it counts as having been paused (rule PA8). It is shorter than
+/// [`NODE_SILENCE_MS`] by more than the interval between heartbeats.
+pub const LEADER_PAUSE_MS: u64 = 3000;
 /// Number of times that a process must report between the claims of another for its identity, to prove that the two are
 /// twins. Fewer reports could be delayed messages of a process that has ended.
 pub const TWIN_PROOF_REPORTS: u32 = 3;

@@ -91,6 +91,7 @@ impl Leader {
     /// # Errors
     /// The caller's key is unknown, revoked or expired.
     pub fn admit(&mut self, cx: &Context<'_>, caller: &Caller) -> Result<Access, Refusal> {
+        self.start_over_if_paused(cx);
         let access = cx.state.access(caller, self.view(cx).clocks().expiry_ms())?;
         if cx.is_leader {
             self.term.keys.record_use(cx.state, caller);

@@ -100,6 +100,8 @@ impl Duties {
 impl Leader {
     /// Runs the duties that are due. A follower only updates its health metrics.
     pub fn tick(&mut self, cx: &Context<'_>) -> Tick {
+        self.start_over_if_paused(cx);
+        self.term.ticked_at = cx.is_leader.then_some(cx.now);
         let mut tick = Tick::default();
         if cx.is_leader && cx.now >= self.duties.survey_at {
             self.advance_survey(cx);
@@ -468,5 +470,24 @@ mod tests {
         rig.pass(10);
         assert!(rig.leader.is_alive(NodeId(1), rig.now));
         assert!(!rig.leader.is_alive(NodeId(2), rig.now));
+    }
+
+    #[test]
+    fn leader_counts_its_own_pause_against_no_node() {
+        for is_request_first in [false, true] {
+            let mut rig = Rig::new(3);
+            rig.pass(10);
+            rig.stop_node(2);
+            rig.now += Duration::from_secs(600);
+            if is_request_first {
+                rig.call_as(&crate::state::access::tests::caller("n1", 1), |_, _, _| ());
+            } else {
+                rig.call(|leader, cx| leader.tick(cx));
+            }
+            assert!([1, 2, 3].iter().all(|it| rig.leader.is_alive(NodeId(*it), rig.now)));
+            rig.pass(10);
+            assert!(rig.leader.is_alive(NodeId(1), rig.now));
+            assert!(!rig.leader.is_alive(NodeId(2), rig.now), "the timeout has begun again");
+        }
     }
 }

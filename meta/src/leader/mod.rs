@@ -145,6 +145,8 @@ pub struct Leader {
 /// new part of [`Leader`] belongs here unless it must outlive an election.
 #[derive(Debug, Default)]
 struct TermState {
+    /// Time of this server's last tick as the leader of this term.
+    ticked_at: Option<Time>,
     devices: devices::DeviceReports,
     disks: disks::Disks,
     twins: twins::TwinTracker,
@@ -206,6 +208,22 @@ impl Leader {
         self.problem_log.reset();
         self.deliveries.reset();
         std::mem::replace(&mut self.term, TermState::new(cx.now, self.config.planted))
+    }
+
+    /// Forgets all reports like a new leader if this server has not run for a while, and is still the leader. It has heard
+    /// from nobody meanwhile, which is no evidence that anybody is down (rule PA8).
+    fn start_over_if_paused(&mut self, cx: &Context<'_>) {
+        let pause = self
+            .term
+            .ticked_at
+            .map_or(Duration::ZERO, |at| cx.now.saturating_since(at));
+        if cx.is_leader && pause >= Duration::from_millis(crate::limits::LEADER_PAUSE_MS) {
+            tracing::warn!(
+                "this metadata server did not run for {pause:.1?}, so it waits for new reports of all nodes and clients: \
+                 check whether its host was suspended or is overloaded"
+            );
+            drop(self.handle_leader_change(cx));
+        }
     }
 
     /// Records that a caller's command took `latency` from its proposal until it was applied.

@@ -209,9 +209,7 @@ fn compaction_fails_if_a_replica_is_down_compression_is_off_or_it_stalls() {
             },
         ));
     });
-    fails(CompactionFailure::Stalled, |rig| {
-        rig.now += std::time::Duration::from_millis(COMPACTION_STALL_MS)
-    });
+    fails(CompactionFailure::Stalled, |rig| rig.pass(COMPACTION_STALL_MS / 1000));
 }
 
 #[test]

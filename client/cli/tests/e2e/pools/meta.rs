@@ -108,23 +108,21 @@ time.sleep(60)
 ";
 
 #[test]
-fn an_attachment_does_not_queue_behind_a_flood_of_calls() {
+fn request_does_not_queue_behind_a_flood_from_another_key() {
     if !tools::available(&[("python3", "python3")]) {
         return;
     }
     let mut dev = start();
     let runtime = runtime();
     let flooder = MetaClient::of(&mallory(&dev, "provisioner"));
-    let export = MetaClient::of(&Credential::load(dev.path().join("operator.cairn")).unwrap());
+    let operator = MetaClient::of(&Credential::load(dev.path().join("operator.cairn")).unwrap());
     let mut line = dev.kill("meta-1");
     let audit_log = dev.path().join("leased.log");
     line.args.extend(["--audit-log".into(), audit_log.clone().into()]);
     dev.restart("meta-1", &line);
     crate::support::cluster::wait_healthy(&dev);
-    // A new leader grants a volume only when it has heard the devices.
-    runtime.block_on(export.attach(attachment("evil"))).unwrap();
     let after = runtime
-        .block_on(export.list_events(Default::default()))
+        .block_on(operator.list_events(Default::default()))
         .unwrap()
         .last_id();
 
@@ -155,8 +153,16 @@ fn an_attachment_does_not_queue_behind_a_flood_of_calls() {
     };
     let _flood = Vec::from_iter((1..=40).map(update));
     assert!(wait_until(BOUND, || timeouts() > 40.0));
-    let hasty = export.clone().with_deadline(Duration::from_millis(REQUEST_TIMEOUT_MS));
-    runtime.block_on(hasty.attach(attachment("good"))).unwrap_err();
+    // An attach request would not do: after such a pause the leader defers it until the devices have reported again.
+    let request = UpdateVolumeRequest {
+        volume: VolumeSelector::name("good"),
+        description: Some("changed".to_string()),
+        ..Default::default()
+    };
+    let hasty = operator
+        .clone()
+        .with_deadline(Duration::from_millis(REQUEST_TIMEOUT_MS));
+    runtime.block_on(hasty.update_volume(request)).unwrap_err();
     drop(lease);
 
     let mut events = Vec::new();
@@ -165,12 +171,13 @@ fn an_attachment_does_not_queue_behind_a_flood_of_calls() {
             after,
             ..Default::default()
         };
-        events = runtime.block_on(export.list_events(request)).unwrap().events;
+        events = runtime.block_on(operator.list_events(request)).unwrap().events;
+        events.retain(|event| event.message.starts_with("description of volume"));
         events.len() > 41
     }));
-    let place = events.iter().position(|event| event.kind == "attached");
+    let place = events.iter().position(|event| event.volume.as_deref() == Some("good"));
     assert!(
         place.is_some_and(|place| place < 20),
-        "the attachment has place {place:?}"
+        "the operator's request has place {place:?}"
     );
 }

@@ -18,7 +18,7 @@ use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::actors::client::ClientRequest;
-use super::actors::{Input, operator};
+use super::actors::{Actor, Input, operator};
 use super::excuses::FENCED_AFTER_RECOVERY;
 use super::faulting::Strike;
 use super::guest::Plan;
@@ -453,6 +453,20 @@ impl World {
         }
     }
 
+    /// Whether a server from before a recovery still runs, and has given the disk of `guest` to another guest. The
+    /// recovered record then names an owner that has rightly lost the disk.
+    fn has_lost_at_old_server(&self, volume: VolumeId, guest: usize) -> bool {
+        let name = GuestName::of_id(&format!("guest-{guest}"));
+        let mut old_servers = (0..self.options.metas).filter_map(|it| self.slots.get(&Process::OldMeta(it)));
+        old_servers.any(|slot| match &slot.actor {
+            Some(Actor::Meta(meta)) => {
+                let known = meta.state().volumes().get(&volume);
+                known.is_some_and(|it| it.guests.lost_names().contains(&name))
+            }
+            _ => false,
+        })
+    }
+
     pub(super) fn check_has_lost(&self, session: usize) -> Result<(), Violation> {
         if !self.devices.states.contains_key(&session) || self.sessions[session].phase != SessionPhase::Open {
             return Ok(());
@@ -465,6 +479,7 @@ impl World {
                 .is_void(named.volume, self.sessions[session].generation)
         };
         if seen.and_then(|seen| owner_in(&seen.record)) != Some(named.first_session)
+            || self.has_lost_at_old_server(named.volume, named.first_session)
             || self.excused.by(FENCED_AFTER_RECOVERY, is_void())
         {
             return Ok(());

@@ -120,7 +120,9 @@ impl Observations {
         let quorum = if self.planted.is(Planted::ConfirmedByOne) {
             1
         } else {
-            usize::from(volume.quorums().write_quorum)
+            // After a recovery has cancelled a lowering, the guaranteed quorum is below the volume's until a holder
+            // confirms it (rule RC4). A hostile holder never does, and must not get by with fewer devices.
+            usize::from(volume.write_quorum.max(volume.quorums().write_quorum))
         };
         let cuts = state.groups_of(id).map(|(index, group)| {
             let response = |device| {

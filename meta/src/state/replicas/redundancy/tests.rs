@@ -1,10 +1,14 @@
 //! Changes of the number of replicas, in the state machine and with the leader.
 
 use cairn_api::internal::{HeartbeatResponse, VerificationProgress};
+use cairn_proto::ids::NodeId;
 use cairn_proto::keys::ClusterKey;
+use cairn_proto::marks::Mark;
 use cairn_proto::planted::{BUILT_IN, Planted};
+use cairn_proto::time::Time;
 
 use super::*;
+use crate::leader::heal::Observations;
 use crate::leader::heal::explain::explain;
 use crate::leader::testing::{OWN_ID, Rig};
 use crate::state::command::{CreateVolume, ReplaceMember, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
@@ -550,6 +554,35 @@ fn recovery_cancels_an_unconfirmed_replica_reduction() {
         second.apply(attach("v", 2, true)).unwrap();
         confirm(&mut second);
         assert_eq!((volume(&second).replica_change, needed(&second)), (None, (3, 3, 1)));
+    }
+}
+
+#[test]
+fn snapshot_needs_the_former_write_quorum_after_a_recovery_has_cancelled_a_replica_reduction() {
+    let mut old = attached(3);
+    old.apply(set(1)).unwrap();
+    verify(&mut old);
+    let mut new = recover(Planted::Nothing, &State::default(), &old, 10);
+    new.apply(attach("v", 2, true)).unwrap();
+    new.take(V, "s");
+    assert_eq!((volume(&new).write_quorum, volume(&new).quorums().write_quorum), (2, 1));
+
+    let cut = volume(&new).history.table.last_cut();
+    let mark = Mark {
+        group: GroupId {
+            volume: V,
+            index: Default::default(),
+        },
+        range: None,
+        frozen: cut,
+        digest: None,
+        is_obsolete: false,
+    };
+    let mut view = Observations::default();
+    view.request_frozen(&new.0, V, Time::ZERO);
+    for (number, is_confirmed) in [(1_u8, false), (2, true)] {
+        view.handle_marks(&new.0, NodeId(number.into()), [(device(number), mark)], Time::ZERO);
+        assert_eq!(view.frozen_cut(&new.0, V) == cut, is_confirmed);
     }
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use cairn_meta::state::events::EventDetails;
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{DeviceUuid, VolumeId};
 
 use super::excuses::Excuse;
 use super::process::Process;
@@ -56,8 +56,8 @@ impl World {
     }
 
     /// Whether a rebuild has replaced the intact replica of `block`, in a volume with two replicas. That is so if the
-    /// leader has moved a replica off a healthy device that was down, and that device has not been back for
-    /// `REINSTATE_BOUND` yet.
+    /// leader has moved a replica off a healthy device that was down or declared lost (rule FD8), and that device has
+    /// not been back for `REINSTATE_BOUND` yet.
     fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
         let position = self.index_of(volume);
         if self.volumes[position].created.volume.replicas != 2 {
@@ -66,11 +66,21 @@ impl World {
         let group = self.group_at(position, block);
         let Some(state) = self.newest_state() else { return false };
         let corrupting = self.setup.device(self.victim()).uuid;
-        state.events().any(|(_, event)| match &event.details {
+        // A device that a recovery has declared lost counts as failed, so the cause of its move does not say "down".
+        let was_declared_lost = |uuid: DeviceUuid, moved_at: u64| {
+            let earlier = state.events().rev().filter(|(id, _)| *id < moved_at);
+            let mut changes = earlier.filter_map(|(_, event)| match &event.details {
+                EventDetails::DeviceDeclaredLost { device } if device.uuid == uuid => Some(true),
+                EventDetails::DeviceRecovered { device } if device.uuid == uuid => Some(false),
+                _ => None,
+            });
+            changes.next() == Some(true)
+        };
+        state.events().any(|(id, event)| match &event.details {
             EventDetails::Moving { group: index, from, .. } => {
                 (event.volume, *index) == (Some(group.volume), group.index)
                     && from.uuid != corrupting
-                    && event.cause().starts_with("the device was down")
+                    && (event.cause().starts_with("the device was down") || was_declared_lost(from.uuid, id))
                     && !(0..self.options.nodes)
                         .any(|node| self.setup.device(node).uuid == from.uuid && self.has_long_been_back(node))
             }

@@ -7,7 +7,8 @@
 //! - No new fault hits the disk once a volume may have a single replica. Earlier damage stays.
 //! - If the device has lost commits and nobody could detect that, an empty device replaces it before its node starts.
 //!
-//! The operator also replaces the disk when its store fails, or when it has lost writes and holds no replica.
+//! The operator also replaces the disk when its store fails, or when it has lost writes and holds no replica. If the
+//! disk's damaged index blocks a group and each spare is draining, the operator cancels the drains.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use cairn_meta::state::model::Group;
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::CommitSeq;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
 use cairn_storage_node::testing::{MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
@@ -28,7 +30,8 @@ use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
 use super::swarm::{Feature, Scenario};
-use super::world::World;
+use super::world::{SessionPhase, World};
+use crate::checker::history::Violation;
 use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
 
 /// Interval at which the operator looks at the faulty disk.
@@ -139,9 +142,9 @@ impl World {
     }
 
     /// Does the operator's periodic check of the faulty disk: replaces it if its store has failed or it can get no more
-    /// replicas, and saves an image for a later revert. The checks continue after the faults have ended, because the
-    /// store may find damage at any time.
-    pub(super) fn tend_bad_disk(&mut self) {
+    /// replicas, frees a spare for a replica that blocks its group, and saves an image for a later revert. The checks
+    /// continue after the faults have ended, because the store may find damage at any time.
+    pub(super) fn tend_bad_disk(&mut self) -> Result<(), Violation> {
         let node = self.victim();
         let has_failed = match self.slots.get(&Process::Node(node)).and_then(|it| it.actor.as_ref()) {
             Some(Actor::Node(actor)) => actor.status().is_some_and(|status| status.failed.is_some()),
@@ -152,8 +155,39 @@ impl World {
             self.replace_bad_disk();
             self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
         }
+        if self.is_bad_disk_blocking_without_spare() {
+            self.make_room()?;
+        }
         self.keep_image();
         self.later(TEND_INTERVAL, Strike::TendBadDisk);
+        Ok(())
+    }
+
+    /// Whether the faults have ended, a replica on the faulty disk blocks its group, and all nodes that could replace
+    /// it are draining. With a damaged index, I/O "waits until a spare device has a new replica" (the guide's
+    /// `reference/devices.md`), and a draining node gets no new replicas.
+    fn is_bad_disk_blocking_without_spare(&self) -> bool {
+        let victim = self.victim();
+        if self.faulting.active || !self.may_be_unusable(victim) {
+            return false;
+        }
+        let Some(state) = self.newest_state() else { return false };
+        let device = self.setup.device(victim);
+        let is_blocked = |group: &GroupStatus| group.members.iter().any(|it| it.device == device && it.refuses);
+        let has_only_draining_spares = |group: &GroupStatus| {
+            let in_sync = group.members.iter().filter(|it| it.role == MemberRole::InSync);
+            let others = in_sync.filter_map(|it| self.setup.node_of(&it.device));
+            let taken = Vec::from_iter(others.filter(|node| *node != victim).map(|node| self.domain(node)));
+            let is_spare = |node: &u8| {
+                *node != victim && !self.losses.holds(Process::Node(*node)) && !taken.contains(&self.domain(*node))
+            };
+            let spares = Vec::from_iter((0..self.options.nodes).filter(is_spare));
+            !spares.is_empty() && spares.iter().all(|node| self.is_draining(state, *node))
+        };
+        let sessions = self.sessions.iter().filter(|it| it.phase != SessionPhase::Over);
+        let statuses = sessions.filter_map(|it| self.client(it.client)?.status(it.handle));
+        let mut groups = statuses.flat_map(|status| status.groups);
+        groups.any(|group| is_blocked(&group) && has_only_draining_spares(&group))
     }
 
     /// Whether the faults have ended, and the faulty disk is flagged as having lost writes and holds no replica. The

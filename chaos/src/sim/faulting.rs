@@ -178,7 +178,7 @@ impl World {
                 self.later(KEEP_INTERVAL, Strike::Keep);
             }
             Strike::Restart(process) => self.start(process)?,
-            Strike::TendBadDisk => self.tend_bad_disk(),
+            Strike::TendBadDisk => self.tend_bad_disk()?,
             Strike::Outage(step) => self.continue_outage(step),
             Strike::Power(process) => {
                 self.kill(process, true);

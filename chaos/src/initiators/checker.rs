@@ -105,6 +105,9 @@ pub(crate) struct Checker {
     target: Target,
     /// The NQN of each stray whose denial is not known to be complete. Its active connection keeps working.
     strays: BTreeMap<GuestName, String>,
+    /// The entries whose denial was pending in the backup that the last metadata recovery has restored. That `deny` is
+    /// older than the entries that the recovery has lost, and promises nothing about them.
+    restored_denials: BTreeSet<GuestName>,
     /// The number of paths that had been opened when the last metadata recovery put the volume back into service.
     paths_before_recovery: Option<usize>,
     /// Whether servers that a recovery has replaced have run again. They admit hosts by their own list.
@@ -412,9 +415,10 @@ impl Checker {
         }
         for initiator in gone {
             self.fenced.entry(initiator.name).or_insert(volume.generation);
+            let is_restored = self.restored_denials.remove(&initiator.name);
             if self.strays.remove(&initiator.name).is_some() {
                 self.count("host-strays-denied");
-            } else if self.target.initiators.iter().all(|it| it.nqn != initiator.nqn) {
+            } else if !is_restored && self.target.initiators.iter().all(|it| it.nqn != initiator.nqn) {
                 // The operator's `deny` returns now, so the host must not write under a lost entry either.
                 let strays = self.strays.iter().filter(|(_, nqn)| **nqn == initiator.nqn);
                 self.fenced.extend(strays.map(|(name, _)| (*name, volume.generation)));
@@ -455,6 +459,7 @@ impl Checker {
         }
         self.strays
             .retain(|name, _| self.target.initiator(*name).is_none_or(|it| it.denial.is_some()));
+        self.restored_denials = self.target.denied().map(|it| it.name).collect();
         self.paths_before_recovery = Some(self.paths.len());
         // A volume whose hosts are not in the backup may be open to other guests.
         self.reserved_since.take_if(|_| self.target.allowed().next().is_none());

@@ -420,6 +420,11 @@ impl Engine {
     /// Handles a completed read of an index page or leaf, and retries everything that may be waiting for it.
     fn index_loaded(&mut self, now: Time, load: LoadKey, done: DiskCompletion) {
         let cx = &mut self.cx;
+        if let Ok(block) = &done.result
+            && cx.index.read_again_if_corrupt(load, block, &mut cx.io)
+        {
+            return;
+        }
         let effects = cx.index.loaded(load, done.result, &mut cx.space);
         cx.apply_effects(effects);
         self.reads.index_loaded(cx);

@@ -77,6 +77,8 @@ pub(super) struct Recovery {
     reads: ReadSet,
     phase: Phase,
     retry: Retry,
+    /// Whether the current reads repeat those of the step before. See [`Recovery::must_read_again`].
+    is_second_read: bool,
     /// Valid checkpoint headers not tried yet, with the newest last.
     candidates: Vec<CheckpointHeader>,
     /// Checkpoint header slots whose content is not all zeroes.
@@ -174,6 +176,7 @@ impl Recovery {
                 tries: 0,
                 at: None,
             },
+            is_second_read: false,
             candidates: Vec::new(),
             slots_used: Vec::new(),
             is_inspection: false,
@@ -205,6 +208,13 @@ impl Recovery {
     fn read(&mut self, places: Vec<u64>) {
         self.reads = ReadSet::new(places);
         self.send_reads();
+    }
+
+    /// Returns whether the current step must repeat its reads before it acts on them. A drive can misread an intact
+    /// block, so a step that `would_discard` a record, its data or a part of the index reads twice.
+    fn must_read_again(&mut self, would_discard: bool) -> bool {
+        self.is_second_read = would_discard && !self.is_second_read;
+        self.is_second_read
     }
 
     fn send_reads(&mut self) {

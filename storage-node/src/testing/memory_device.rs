@@ -37,7 +37,8 @@ pub enum Fault {
     Error(i32),
     /// A write reports success but writes nothing.
     LostWrite,
-    /// A write reports success but lands the given number of blocks further on, wrapping at the end of the device.
+    /// A write reports success but lands the given number of blocks further on, wrapping at the end of the device. A
+    /// read returns the content of that place.
     MisdirectedBy(u64),
 }
 
@@ -217,6 +218,14 @@ impl MemoryDevice {
                 DiskCompletion {
                     token,
                     result: Ok(Bytes::new()),
+                }
+            }
+            (Fault::MisdirectedBy(distance), &DiskOp::Read { at, blocks, .. }) => {
+                let room = self.geometry.blocks - u64::from(blocks) + 1;
+                self.take(token);
+                DiskCompletion {
+                    token,
+                    result: Ok(self.content(DeviceBlock((at.0 + distance) % room), blocks)),
                 }
             }
             (fault, op) => panic!("{fault:?} can't happen to {op:?}"),

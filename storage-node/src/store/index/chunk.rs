@@ -39,6 +39,13 @@ pub(crate) struct PagePointer {
     pub(crate) crc: u32,
 }
 
+impl PagePointer {
+    /// Returns whether `block` is the content that this pointer refers to.
+    pub(crate) fn matches(&self, block: &[u8]) -> bool {
+        crc32fast::hash(block) == self.crc
+    }
+}
+
 /// State of one index page (256 blocks) of a chunk. A chunk need not list a page whose blocks all have the chunk's
 /// default absent or zero state, `Chunk::floor`.
 #[derive(Clone, Debug)]

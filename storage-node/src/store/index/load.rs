@@ -45,10 +45,20 @@ impl IndexPart {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LoadKey(usize);
 
+/// A read of an index page or leaf that is in flight.
+#[derive(Debug)]
+struct Load {
+    part: IndexPart,
+    home: PagePointer,
+    number: ReadNumber,
+    /// Whether the first read has returned the wrong content.
+    is_second_read: bool,
+}
+
 /// State of the index cache: loads in flight, pinned pages, and the position of eviction.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
-    in_flight: Slab<(IndexPart, PagePointer, ReadNumber)>,
+    in_flight: Slab<Load>,
     parts: BTreeSet<IndexPart>,
     reads: Waiters,
     writes: Waiters,
@@ -138,7 +148,12 @@ impl Index {
             if !self.loads.parts.insert(part) {
                 continue;
             }
-            let key = self.loads.in_flight.insert((part, home, space.begin_read()));
+            let key = self.loads.in_flight.insert(Load {
+                part,
+                home,
+                number: space.begin_read(),
+                is_second_read: false,
+            });
             io.begin_read(Purpose::Load(LoadKey(key)), home.place, 1);
             match part {
                 IndexPart::Leaf(_) => io.counters.leaf_loads += 1,
@@ -146,6 +161,18 @@ impl Index {
             }
         }
         Ok(is_all_there)
+    }
+
+    /// Reads an index block once more if its first read has returned the wrong content, and returns whether it has. A
+    /// drive can misread an intact block, and a part of the index that is marked as lost never comes back.
+    pub(crate) fn read_again_if_corrupt(&mut self, key: LoadKey, block: &[u8], io: &mut Io) -> bool {
+        let load = &mut self.loads.in_flight[key.0];
+        if load.is_second_read || load.home.matches(block) {
+            return false;
+        }
+        load.is_second_read = true;
+        io.begin_read(Purpose::Load(key), load.home.place, 1);
+        true
     }
 
     /// Handles a completed read of an index leaf or page block. A read error may be transient, and is passed to the
@@ -156,7 +183,7 @@ impl Index {
         result: Result<Bytes, DiskError>,
         space: &mut SpaceMap,
     ) -> Effects {
-        let (part, home, number) = self.loads.in_flight.remove(key);
+        let Load { part, home, number, .. } = self.loads.in_flight.remove(key);
         self.loads.parts.remove(&part);
         space.end_read(number);
         let end = space.end();

@@ -193,6 +193,7 @@ impl Recovery {
                 });
             }
         };
+        self.is_second_read = false;
         if header.previous_crc != before.position.crc {
             // The record is intact, but it was written after a different predecessor than the one now in the log.
             let last = self.loaded.log.last.as_ref();
@@ -226,6 +227,11 @@ impl Recovery {
     /// Ends the log at `pages`, which are not a valid record. A torn record was never acknowledged, but a corrupt one
     /// may have been.
     fn handle_no_record(&mut self, pages: &[u8]) -> Step {
+        if self.must_read_again(true) {
+            self.loaded.log.cache.clear();
+            self.read_record();
+            return Ok(None);
+        }
         let LogPosition { seq, crc } = self.loaded.place.position;
         let header = self.header();
         let tag = |follows_loss| Tag::new(header.device, seq + 1, crc, follows_loss);
@@ -288,6 +294,14 @@ impl Recovery {
     ) -> Step {
         let end = self.end();
         self.progress.waits_for = None;
+        let is_corrupt = |(load, result): (&ReplayLoad, &BlockRead)| {
+            let (ReplayLoad::Leaf(_, home) | ReplayLoad::Page(_, home)) = load;
+            result.as_ref().is_ok_and(|block| !home.matches(block))
+        };
+        if self.must_read_again(wanted.iter().zip(&results).any(is_corrupt)) {
+            self.load_pages(records, after);
+            return Ok(None);
+        }
         let mut effects = Effects::default();
         for (wanted, result) in wanted.into_iter().zip(results) {
             match wanted {
@@ -407,6 +421,11 @@ impl Recovery {
                     has_misdirected_successor |= block.location.places().filter_map(read).any(is_next_record);
                 }
             });
+        }
+        if self.must_read_again(has_mismatch) {
+            self.loaded.log.last = Some(last);
+            self.read_last_data();
+            return Ok(None);
         }
         damaged.dedup();
         // If the batch is known to have been durable, its bad data is ordinary damage. Skipping it would also bring

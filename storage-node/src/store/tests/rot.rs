@@ -1,6 +1,7 @@
 //! Rot, lost writes and misdirected writes in every block of a device: each is survived or reported. Never is anything
 //! read that was not the last to be acknowledged.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -250,6 +251,43 @@ fn compare_read(model: &Model, at: BlockRange, blocks: &[BlockState], bytes: &[u
         }
     }
     Ok(damaged)
+}
+
+/// Each read in turn returns the content of another place, while the store opens or while it loads its index.
+#[test]
+fn misread_of_an_intact_block_loses_nothing() {
+    for image in images() {
+        for bad_read in 1.. {
+            let reads = Cell::new(0);
+            let misdirect = |op: &DiskOp| {
+                let is_read = matches!(op, DiskOp::Read { .. });
+                reads.set(reads.get() + u32::from(is_read));
+                (is_read && reads.get() == bad_read).then_some(Fault::MisdirectedBy(7))
+            };
+            let mut rig = Rig::opening(image.device.clone(), limits(), 1);
+            while rig.step_with(misdirect) {}
+            if rig.store.state() == StoreState::Open {
+                for chunk in [0, 1, 3, 4] {
+                    rig.submit(read_request(chunk, 0, 256));
+                    while rig.step_with(misdirect) {}
+                }
+                rig.checkpoint();
+            }
+            let mut rig = rig.reopen(false);
+            rig.settle();
+            let case = format!("read {bad_read} of the image '{}'", image.name);
+            assert_eq!(rig.store.state(), StoreState::Open, "{case}");
+            assert_eq!(
+                compare(&mut rig, &image.model, &|_| false),
+                Ok(Verdict::Whole),
+                "{case}"
+            );
+            assert!(!rig.has_lost_commits(), "{case}");
+            if reads.get() < bad_read {
+                break;
+            }
+        }
+    }
 }
 
 fn written(device: &MemoryDevice) -> Vec<DeviceBlock> {

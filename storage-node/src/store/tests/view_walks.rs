@@ -243,7 +243,7 @@ fn pages_lost_in_replay_free_no_container_twice() {
 fn lose_pages_in_replay(data_kind: DataKind) -> u64 {
     let mut losses = 0;
     let mut containers = 0;
-    for seed in 0..cairn_testkit::seeds(16, 16) {
+    for seed in 0..cairn_testkit::seeds(32, 32) {
         let limits = StoreLimits {
             checkpoint_log_pages: 200,
             checkpoint_dirty_pages: 200,

@@ -322,7 +322,7 @@ impl World {
             *self.faulting.counts.entry("disk-reverted").or_default() += 1;
             self.disks[usize::from(node)].revert(self.schedule.now(), image);
             self.bad_disk.images.clear();
-            self.recoveries.seen.listings.remove(&node);
+            self.recoveries.seen.listings.remove(&self.setup.device(node));
         }
     }
 

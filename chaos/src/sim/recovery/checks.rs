@@ -47,8 +47,9 @@ pub(in crate::sim) struct Seen {
     /// The write quorum that the metadata guarantees to readers in each configuration.
     guaranteed: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), u8>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
-    /// The volumes that each node's device had when it first listed them under the current metadata incarnation.
-    pub(in crate::sim) listings: BTreeMap<u8, Vec<VolumeReport>>,
+    /// The volumes that each device had when it first listed them under the current metadata incarnation. The key is
+    /// not the node, because a device can move to another node.
+    pub(in crate::sim) listings: BTreeMap<DeviceId, Vec<VolumeReport>>,
 }
 
 impl Seen {
@@ -280,14 +281,15 @@ impl World {
             let Some((_, volumes)) = self.listing(node).filter(|(of, _)| *of == current) else {
                 continue;
             };
+            let device = self.setup.device(node);
             self.recoveries
                 .seen
                 .listings
-                .entry(node)
+                .entry(device)
                 .or_insert_with(|| volumes.clone());
             let seen = &self.recoveries.seen;
             for now in &volumes {
-                let listed = seen.listings[&node].iter().find(|listed| listed.volume == now.volume);
+                let listed = seen.listings[&device].iter().find(|listed| listed.volume == now.volume);
                 if let Some(what) = seen.outdated_news(listed, now, current) {
                     let words = format!("node-{node} has taken a {what}: it listed {listed:?}, and has {now:?}");
                     return Err(self.broken("a listed device obeys no older incarnation", words));

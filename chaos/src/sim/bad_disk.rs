@@ -7,8 +7,9 @@
 //! - No new fault hits the disk once a volume may have a single replica. Earlier damage stays.
 //! - If the device has lost commits and nobody could detect that, an empty device replaces it before its node starts.
 //!
-//! The operator also replaces the disk when its store fails, or when it has lost writes and holds no replica. If the
-//! disk's damaged index blocks a group and each spare is draining, the operator cancels the drains.
+//! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
+//! is the only spare for a group without a quorum. If the disk's damaged index blocks a group and each spare is
+//! draining, the operator cancels the drains.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use cairn_meta::state::State;
 use cairn_meta::state::model::Group;
 use cairn_proto::disk::DeviceBlock;
-use cairn_proto::ids::CommitSeq;
+use cairn_proto::ids::{CommitSeq, GroupId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
@@ -150,7 +151,10 @@ impl World {
             Some(Actor::Node(actor)) => actor.status().is_some_and(|status| status.failed.is_some()),
             _ => false,
         };
-        if (has_failed && self.may_be_unusable(node)) || self.is_bad_disk_useless() {
+        if (has_failed && self.may_be_unusable(node))
+            || self.is_bad_disk_useless()
+            || self.is_bad_disk_needed_as_spare()
+        {
             self.kill(Process::Node(node), false);
             self.replace_bad_disk();
             self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
@@ -203,6 +207,37 @@ impl World {
             state.devices().get(&device).is_some_and(|it| it.lost_writes) && !state.groups().values().any(is_listed)
         };
         !self.faulting.active && self.newest_state().is_some_and(is_useless)
+    }
+
+    /// Whether everything has healed, the faulty disk is flagged as having lost writes, and a group can regain its
+    /// quorum only with a new replica on that node. The leader places none on a flagged disk, so the operator follows
+    /// the guide's advice for `device-lost-writes`: "When all other devices are up, replace the disk".
+    fn is_bad_disk_needed_as_spare(&self) -> bool {
+        let victim = self.victim();
+        let device = self.setup.device(victim);
+        let Some(state) = self.newest_state() else { return false };
+        let is_flagged = state.devices().get(&device).is_some_and(|it| it.lost_writes);
+        if self.faulting.healed_at.is_none() || !is_flagged {
+            return false;
+        }
+        let needed = |id: &GroupId| state.volumes()[&id.volume].quorums().in_sync_min();
+        let present = |group: &Group| {
+            let nodes = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
+            Vec::from_iter(nodes.filter(|node| !self.losses.holds(Process::Node(*node))))
+        };
+        let lacks_spare = |id: &GroupId, group: &Group| {
+            let left = present(group);
+            let with_victim = [left.as_slice(), &[victim]].concat();
+            left.len() < needed(id)
+                && self.places(state, &left) < needed(id)
+                && self.places(state, &with_victim) >= needed(id)
+        };
+        // The replacement must not destroy the last copy of an acknowledged write.
+        let has_other_copies = |id: &GroupId, group: &Group| {
+            !group.in_sync.contains(&device) || (needed(id) >= 2 && present(group).len() == group.in_sync.len())
+        };
+        state.groups().iter().any(|(id, group)| lacks_spare(id, group))
+            && state.groups().iter().all(|(id, group)| has_other_copies(id, group))
     }
 
     /// Whether `node` has the faulty disk, and a fault may have hit the store's metadata, so that the store may rightly

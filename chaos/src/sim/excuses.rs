@@ -174,6 +174,15 @@ excuses! {
             quote: "If one fails then, writes wait until it is ejected",
         },
     };
+    SLOW_UNTIL_RECONNECT = Excuse {
+        name: "slow-until-reconnect",
+        what: "an operation that waits, in a volume of which a lasting partition left its client two replicas short",
+        when: "for 5 s after that partition has healed, in which the client reconnects",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "| two replicas, temporarily | block until one is back online |",
+        },
+    };
     SLOW_WITH_ONE_FAULT = Excuse {
         name: "slow-with-one-fault",
         what: "an operation that takes 100 ms longer than the seed's latencies explain, with only one node at fault",

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use cairn_api::ProblemCode;
 use cairn_meta::state::model::{DeviceState, Group};
-use cairn_proto::ids::GroupId;
+use cairn_proto::ids::{GroupId, VolumeId};
+use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::actors::address_of;
@@ -17,7 +18,7 @@ use super::options::{Ending, Options};
 use super::process::Process;
 use super::swarm::Feature;
 use super::world::{SessionPhase, World};
-use crate::checker::history::Violation;
+use crate::checker::history::{Op, Violation};
 
 /// Virtual time in which the health status must name a failing network path. It is long enough for a node to check each
 /// of its paths once.
@@ -81,6 +82,14 @@ struct Subject {
     is_outbound: bool,
 }
 
+/// The end of a partition that has cut a client off from several nodes.
+pub(super) struct Healed {
+    client: Process,
+    at: Time,
+    /// The volumes with a group of which the client lacked more than one replica.
+    volumes: BTreeSet<VolumeId>,
+}
+
 impl World {
     /// Cuts the seed's partition, if it has one, checks the promises about it, and heals it.
     pub(super) fn check_partition(&mut self) -> Result<(), Violation> {
@@ -95,6 +104,7 @@ impl World {
             Partition::ClientCutOff => self.cut_client_off(&subject)?,
             Partition::NodeCutOff => self.cut_node_off(&subject)?,
         }
+        self.healed = self.healed_now(kind, &subject);
         self.net.heal(self.now());
         self.collect_network();
         for client in 0..self.options.clients {
@@ -103,6 +113,44 @@ impl World {
         self.read_everything()?;
         self.reach(Goal::Members)?;
         self.check_health()
+    }
+
+    /// Describes the partition that is about to heal, if it has cut its client off from several nodes.
+    fn healed_now(&self, kind: Partition, subject: &Subject) -> Option<Healed> {
+        let cut: Vec<u8> = match kind {
+            Partition::NoSpare if !subject.spares.is_empty() => {
+                subject.spares.iter().copied().chain([subject.node]).collect()
+            }
+            Partition::ClientCutOff => (0..self.options.nodes).collect(),
+            Partition::NoSpare | Partition::OneNode | Partition::NodeCutOff => return None,
+        };
+        let state = self.newest_state()?;
+        let mut volumes = BTreeSet::new();
+        for (id, group) in state.groups().iter() {
+            let members = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
+            let reachable = members.filter(|it| !cut.contains(it)).count();
+            if reachable + 1 < usize::from(state.volumes()[&id.volume].replicas) {
+                volumes.insert(id.volume);
+            }
+        }
+        Some(Healed {
+            client: subject.client,
+            at: self.now(),
+            volumes,
+        })
+    }
+
+    /// Whether `op`, which ended at `end`, may have waited for its client to reconnect to several replicas after the
+    /// partition. The client can't know that the paths work again before its next attempt. `usual` is the time that
+    /// the operation may take once the client is connected.
+    pub(super) fn awaits_reconnect(&self, op: &Op, end: Time, usual: Duration) -> bool {
+        self.healed.as_ref().is_some_and(|healed| {
+            let line = self.history.line_of(op.volume);
+            Process::Client(self.sessions[op.session as usize].client) == healed.client
+                && healed.volumes.iter().any(|id| line.contains(id))
+                && healed.at <= op.called.1
+                && end <= healed.at + RECONNECT_DELAY + usual
+        })
     }
 
     fn partition_subject(&self) -> Option<Subject> {

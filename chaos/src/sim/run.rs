@@ -14,7 +14,9 @@ use cairn_proto::time::Time;
 
 use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
-use super::excuses::{GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_UNTIL_EJECTION, SLOW_WITH_ONE_FAULT};
+use super::excuses::{
+    GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_UNTIL_EJECTION, SLOW_UNTIL_RECONNECT, SLOW_WITH_ONE_FAULT,
+};
 use super::guest::Plan;
 use super::options::Options;
 use super::process::Process;
@@ -608,7 +610,10 @@ impl World {
                     .by(SLOW_WITH_ONE_FAULT, span <= WAIT_BOUND && may_wait(op, WAIT_BOUND))
                 || self
                     .excused
-                    .by(SLOW_UNTIL_EJECTION, bound > WAIT_BOUND && span <= bound);
+                    .by(SLOW_UNTIL_EJECTION, bound > WAIT_BOUND && span <= bound)
+                || self
+                    .excused
+                    .by(SLOW_UNTIL_RECONNECT, self.awaits_reconnect(op, end, usual));
             (!is_excused).then_some((span, op.number))
         };
         let Some((span, number)) = self.history.ops().iter().filter_map(waited).max() else {

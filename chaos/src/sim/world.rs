@@ -176,6 +176,8 @@ pub struct World {
     /// The times at which a guest's client attached a volume, or a volume grew. I/O may be slower after both events, so
     /// `check_waits` allows it more time.
     pub(super) attaches: Vec<(VolumeId, Time)>,
+    /// The end of the seed's lasting partition, if more than one node was at fault in it.
+    pub(super) healed: Option<super::partitions::Healed>,
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
@@ -228,6 +230,7 @@ impl World {
             handles: BTreeMap::new(),
             history: History::default(),
             attaches: Vec::new(),
+            healed: None,
             names: super::names::Names::new(seed),
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),

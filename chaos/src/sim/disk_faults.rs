@@ -95,7 +95,7 @@ pub enum Witness {
     /// The node of replica b is frozen instead of losing power, so it remembers its watermark: the version up to which
     /// all members had all writes.
     Watermark,
-    /// No evidence of the lost writes remains.
+    /// No evidence of the lost writes remains, unless a checkpoint of replica b has happened to store its watermark.
     Nobody,
 }
 

@@ -46,12 +46,13 @@ fn damaged_read_times_out_unless_the_last_write_can_be_discarded_and_saved_later
 
 #[test]
 fn watermark_of_a_returning_replica_reveals_a_silently_reverted_disk() {
-    let of = |witness, planted| verdict(Fault::Reverted(witness), ThirdReplica::Ejected, false, planted);
+    let of = |third, planted| verdict(Fault::Reverted(Witness::Watermark), third, false, planted);
     let (reported, unreported) = (Some(Verdict::UnnoticedLossReported), Some(Verdict::UnnoticedLoss));
-    assert_eq!(of(Witness::Watermark, Planted::Nothing), reported);
-    assert_eq!(of(Witness::Nobody, Planted::Nothing), unreported);
+    assert_eq!(of(ThirdReplica::Ejected, Planted::Nothing), reported);
+    // A lagging member keeps the watermark below the lost writes.
+    assert_eq!(of(ThirdReplica::Lagging, Planted::Nothing), unreported);
     assert_eq!(
-        of(Witness::Watermark, Planted::NewerReplicaOverwritten).is_none(),
+        of(ThirdReplica::Ejected, Planted::NewerReplicaOverwritten).is_none(),
         BUILT_IN
     );
 }

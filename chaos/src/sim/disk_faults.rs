@@ -536,4 +536,35 @@ mod tests {
         assert!(detected > 0, "no block of the index was needed to read the last write");
         Ok(())
     }
+
+    #[test]
+    fn durability_probe_accepts_write_in_doubt_only_after_a_fault() -> Result<(), Violation> {
+        let mut world = World::new(cluster_options(Planted::Nothing), Trace::new(Keep::Hash));
+        let a = world.victim();
+        let disk = usize::from(a);
+        world.set_up()?;
+        let session = world.open(0, 0)?;
+        world.await_step("the volume opens", |world| {
+            world.sessions[session].phase == SessionPhase::Open
+        })?;
+        world.write_block(session, 0)?;
+        world.pass(Duration::from_secs(1))?;
+        // Only the replicas a and b get the last write.
+        let c = Process::Node((a + 2) % 3);
+        world.slots.get_mut(&c).expect("it has run").frozen += 1;
+        world.submit(session, Plan::write(BLOCKS - 2, 2))?;
+        world.await_step("a write ends", |world| world.guest_health.oldest_request().is_none())?;
+        let last_write = world.history.ops().last().expect("the guest has written").number;
+        world.probe(last_write, 0)?;
+
+        // The probe reads the first block of the write, and the damage is in the second.
+        let at = world.places_of(a, Target::LastCommitData)[0];
+        let intact = world.disks[disk].device.clone();
+        world.disks[disk].device.flip_bit(at, 8 * 40);
+        assert!(world.probe(last_write, 0).is_err(), "no fault explains the damage");
+
+        world.disks[disk].device = intact;
+        world.disks[disk].flip_bit(at, 8 * 40);
+        world.probe(last_write, 0)
+    }
 }

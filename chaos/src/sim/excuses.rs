@@ -137,7 +137,7 @@ excuses! {
     COPY_HARMED = Excuse {
         name: "copy-harmed",
         what: "a write or a seal that the faulty device lacks, because a fault has hit that block, the part of the index \
-               that lists it, or the device's log",
+               that lists it, the device's log, or another block of the same write, which is then in doubt",
         when: "at the acknowledgement. All other devices of the quorum must have it",
         reason: Reason::Contradiction("The fault has taken it from that device."),
     };

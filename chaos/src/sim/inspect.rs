@@ -9,6 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
 use cairn_proto::disk::{DiskOp, DiskToken};
+use cairn_proto::doubt::Doubt;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::level::Level;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
@@ -108,6 +109,19 @@ impl Inspected {
     /// Whether production's store has found a corrupt record at the end of its log (rule FD1).
     pub fn has_noticed_lost_commit(&self) -> bool {
         matches!(self, Inspected::Device(opened) if opened.store.counters().lost_at_open > 0)
+    }
+
+    /// Returns the writes to `group` that production's store has skipped in a recovery, because some of their data did
+    /// not match its checksums (rule FD1).
+    pub fn writes_in_doubt(&self, group: GroupId) -> &[Doubt] {
+        match self {
+            Inspected::Device(opened) => opened
+                .store
+                .doubts(group)
+                .map(|it| it.writes.as_slice())
+                .unwrap_or_default(),
+            Inspected::Model(_) => &[],
+        }
     }
 
     /// Returns the highest generation of `volume` with which the device is sealed.

@@ -94,6 +94,29 @@ impl World {
         self.disks[usize::from(node)].has_lied() && probed.is_some_and(|it| it.opened.is_index_damaged(group, range))
     }
 
+    /// Whether the copy of `node` that was probed last has a write to `range` in doubt, and a fault has hit a block of
+    /// that write. Recovery skips a write of the last commit as a whole, so damage to one block also takes the others
+    /// (rule FD1). The client may have combined `op` with concurrent operations (rule RD3), so their data counts too.
+    fn has_harmed_write_in_doubt(&self, node: u8, op: &Op, group: GroupId, range: BlockRange) -> bool {
+        let Some(probed) = self.probed_devices.get(&node) else {
+            return false;
+        };
+        let is_concurrent = |writer: &OpNumber| {
+            let ended = self.history.op(*writer).ended.as_ref();
+            ended.is_none_or(|(at, ..)| *at > op.called.0)
+        };
+        let harmed = &self.disks[usize::from(node)].harmed;
+        let doubts = probed.opened.writes_in_doubt(group).iter();
+        doubts.filter(|doubt| doubt.range.overlaps(&range)).any(|doubt| {
+            let first = doubt.range.volume_block(0);
+            let blocks = first..first + u64::from(doubt.range.count());
+            harmed
+                .iter()
+                .filter(|content| content.volume == op.volume && blocks.contains(&content.block))
+                .any(|content| content.writers.iter().any(is_concurrent))
+        })
+    }
+
     /// Opens a copy of the device of `node` as a power cut would leave it now. Returns `None` if a fault may have made
     /// it unusable, and the store refuses it.
     pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Violation> {
@@ -180,7 +203,7 @@ impl World {
                     Some((_, Ok(()))) => has += 1,
                     // A member without the write still counts if an injected fault may have destroyed its copy before
                     // the acknowledgement.
-                    _ if has_broken_index => harmed += 1,
+                    _ if has_broken_index || self.has_harmed_write_in_doubt(node, op, group, range) => harmed += 1,
                     _ => harmed += usize::from(self.has_rotted(node, op, block) || self.has_broken_log(node)),
                 }
             }

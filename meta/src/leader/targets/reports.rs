@@ -164,11 +164,18 @@ impl ClusterView<'_> {
                 .is_some_and(|it| is_path || it.denial.is_some())
         };
         let denied = target.into_iter().flat_map(Target::denied).take(DENIALS_PER_UPDATE_MAX);
+        // A stray that was reported too late for `deny` may be the denied host. Strays come first, so that the export
+        // closes their paths before it confirms a denial. A denial from a backup promises nothing about them.
+        let has_new_denial = target.is_some_and(|target| target.denied().any(|it| !it.is_unconfirmed));
+        let strays = report
+            .connected_to(id)
+            .filter(|name| has_new_denial && self.state.is_stray(id, *name));
+        let denied = strays.chain(denied.map(|it| it.name));
         let is_unrecovered = || !self.state.volumes().contains_key(&id) && !self.state.is_deleted(id);
         TargetUpdate {
             volume_id: id.0,
             size_bytes: volume.map_or(0, |volume| volume.size_bytes),
-            denied: denied.map(|it| it.name.to_string()).collect(),
+            denied: denied.map(|name| name.to_string()).collect(),
             unlisted: report
                 .connected_to(id)
                 .filter(|name| !is_listed(*name))

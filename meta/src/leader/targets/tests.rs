@@ -362,6 +362,28 @@ fn initiator_unknown_after_recovery_keeps_the_volume_until_allow_or_deny_fences_
     }
 }
 
+#[test]
+fn denial_after_recovery_covers_strays_that_are_reported_later() {
+    for is_in_backup in [false, true] {
+        let mut rig = Rig::with_portals(true);
+        let b = rig.allow("nqn.b");
+        let backup = rig.state().clone();
+        let stray = rig.allow("nqn.a");
+        rig.serve_path(1, stray);
+        rig.recover_while_serving(backup, &[]);
+        let (nqn, name) = match is_in_backup {
+            true => ("nqn.b", b),
+            false => ("nqn.a", rig.allow("nqn.a")),
+        };
+        rig.deny(nqn);
+        assert!(is_listed(&rig, name));
+        let update = rig.report_initiators(1, &[stray]);
+        assert_eq!(update.denied, [stray.to_string(), name.to_string()]);
+        rig.claim_as(1, name, Drained);
+        assert!(!is_listed(&rig, name));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 

@@ -147,10 +147,17 @@ impl State {
 
     /// Denies the host `nqn` of volume `id`, or all its hosts.
     pub(in crate::state) fn deny_initiators(&mut self, time_ms: u64, id: VolumeId, nqn: Option<&str>) {
+        let may_have_strays = self.recovery.has_begun;
         let allowed = self.target(id).into_iter().flat_map(Target::allowed);
         for initiator in Vec::from_iter(allowed.filter(|it| nqn.is_none_or(|nqn| it.nqn == nqn)).cloned()) {
             self.log_volume_event(id, time_ms, EventDetails::InitiatorDenied { host: initiator.nqn });
             self.change_target(time_ms, id, |target, volume| {
+                if let Some(listed) = target.initiators.iter_mut().find(|it| it.name == initiator.name) {
+                    // The host may write under a lost name that the holder has not reported yet.
+                    listed.was_granted |= may_have_strays;
+                    // This tells the denial from one that a backup has brought back.
+                    listed.is_unconfirmed = false;
+                }
                 target.deny(&mut volume.guests, initiator.name, time_ms)
             });
         }

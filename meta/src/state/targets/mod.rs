@@ -60,7 +60,7 @@ record! {
         /// Whether an export may ever have been granted the volume for this host.
         pub was_granted: bool,
         /// Whether the entry predates a metadata recovery. The host may have been denied since, so it can't connect
-        /// until it is allowed again.
+        /// until it is allowed again. A denied entry is unconfirmed only if its denial predates the recovery too.
         pub is_unconfirmed: bool,
         /// The pending denial of the host, if any.
         pub denial: Option<Denial>,

@@ -763,6 +763,7 @@ impl World {
             },
         };
         let frozen = self.slots.get(&process).map_or(0, |slot| slot.frozen);
+        let former_level = self.levels.of(process);
         let level = self.levels.start(process, &self.options);
         let actor = self.setup.actor(process, run, level, &self.disks, clock.local(now));
         let slot = Slot {
@@ -781,7 +782,14 @@ impl World {
         self.run_actor(process, |actor, ctx| actor.start(ctx))?;
         self.collect_network();
         match process {
-            Process::Node(node) => self.start(Process::RepairWorker(node)),
+            Process::Node(node) => {
+                // A repair worker is part of its node's program. One that was started while the node was down has the
+                // node's former level, and must not outlive a downgrade.
+                if level < former_level {
+                    self.kill(Process::RepairWorker(node), false);
+                }
+                self.start(Process::RepairWorker(node))
+            }
             Process::Client(client) if self.options.initiators => self.start_portal(client),
             _ => Ok(()),
         }

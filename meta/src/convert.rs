@@ -185,6 +185,7 @@ pub fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeI
         groups: groups.collect::<Result<_, _>>()?,
         damaged_blocks: report.damaged_blocks,
         repaired_blocks: report.repaired_blocks,
+        serves_initiators: report.serves_initiators,
     };
     Ok((VolumeId(report.volume_id), described))
 }

@@ -297,6 +297,7 @@ impl Cluster {
                     groups: Default::default(),
                     damaged_blocks: 0,
                     repaired_blocks: 0,
+                    serves_initiators: false,
                 };
                 view.record_attachment(*id, report, state, now);
             }

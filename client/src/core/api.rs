@@ -651,6 +651,8 @@ pub struct AttachmentReport {
     pub generation: Generation,
     /// Whether the reporting client has attached the volume only to repair it.
     pub is_repair_worker: bool,
+    /// Whether the volume was granted to the reporting client for remote hosts.
+    pub serves_initiators: bool,
     /// For a healthy volume, a hash of this report; otherwise 0. While nothing changes, the client sends only the sum
     /// of these hashes instead of repeating the reports.
     pub mark: u64,

@@ -50,6 +50,11 @@ struct Entry {
 }
 
 impl Gates {
+    /// Returns whether volume `id` was granted to this client for remote hosts.
+    pub(super) fn serves_initiators(&self, id: VolumeId) -> bool {
+        self.by_id.get(&id).is_some_and(|entry| entry.gate.serves_initiators())
+    }
+
     /// Iterates over the volumes on which operations are waiting for the decision whether their guest may use the
     /// volume. Yields each volume's id and the time at which the wait began.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (VolumeId, Time)> {

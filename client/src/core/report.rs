@@ -52,7 +52,8 @@ fn mark_of(report: &AttachmentReport) -> u64 {
         .groups
         .iter()
         .flat_map(|group| [group.epoch.0, group.damage_found, group.damage_repaired]);
-    element_hash(head.into_iter().chain(groups))
+    let initiators = report.serves_initiators.then_some(1);
+    element_hash(head.into_iter().chain(groups).chain(initiators))
 }
 
 impl ClientCore {
@@ -115,6 +116,7 @@ impl ClientCore {
                 id: volume.description.id,
                 generation: attachment.coordinator.generation(),
                 is_repair_worker: volume.is_repair,
+                serves_initiators: self.gates.serves_initiators(volume.description.id),
                 flattened_bytes: attachment.coordinator.flattened_bytes(),
                 groups,
             };

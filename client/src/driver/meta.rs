@@ -522,6 +522,7 @@ impl AttachmentReport {
             volume_id: self.id.0,
             generation: self.generation.get(),
             repair_worker: self.is_repair_worker,
+            serves_initiators: self.serves_initiators,
             groups: self
                 .groups
                 .iter()

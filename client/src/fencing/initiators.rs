@@ -84,6 +84,11 @@ impl<T> Gate<T> {
         }
     }
 
+    /// Returns whether the volume was granted for initiators. If not, no path is served before a new grant.
+    pub fn serves_initiators(&self) -> bool {
+        self.serves_initiators
+    }
+
     /// Returns whether paths wait for a call of [`sealed`](Self::sealed).
     pub fn awaits_seal(&self) -> bool {
         self.serves_initiators && self.link == AttachState::Attached && !self.is_sealed

@@ -91,6 +91,8 @@ pub struct AttachmentReport {
     pub damaged_blocks: u64,
     /// Number of the `damaged_blocks` that were repaired.
     pub repaired_blocks: u64,
+    /// Whether the client was granted the volume for remote hosts.
+    pub serves_initiators: bool,
 }
 
 /// Rate at which blocks are copied to a group member, measured across successive reports.

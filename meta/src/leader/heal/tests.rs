@@ -242,6 +242,7 @@ impl Story {
             groups: [(GroupIndex(0), report)].into(),
             damaged_blocks: 0,
             repaired_blocks: 0,
+            serves_initiators: false,
         };
         self.view
             .record_attachment(VolumeId(1), report, &self.fixture.0, self.now);

@@ -52,7 +52,7 @@ impl Leader {
     }
 
     /// Returns whether the holder of `generation` has reported that all groups of volume `id` are sealed.
-    fn has_sealed(&self, id: VolumeId, generation: Generation) -> bool {
+    pub(super) fn has_sealed(&self, id: VolumeId, generation: Generation) -> bool {
         self.term.observations.attachment(id).is_some_and(|report| {
             let mut phases = report.groups.values().map(|group| group.phase);
             report.generation == generation && !phases.any(|it| matches!(it, GroupPhase::Sealing | GroupPhase::Fenced))

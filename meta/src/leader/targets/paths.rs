@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_api::{Code, admin};
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{GuestName, VolumeId};
 use cairn_proto::nvme::PATHS_MAX;
 
 use crate::leader::ClusterView;
@@ -44,8 +44,36 @@ impl ClusterView<'_> {
         if self.state.recovery().has_begun {
             self.check_portals_known()?;
         }
-        command.strays = self.strays(self.state.find(&command.volume)?.0);
+        let (id, _) = self.state.find(&command.volume)?;
+        command.strays = self.strays(id);
+        if command.strays.is_empty() && self.state.target(id).is_none() && self.may_have_unreported_strays(id)? {
+            command.strays.push(GuestName::NONE);
+        }
         Ok(())
+    }
+
+    /// Returns whether a denial has to wait for the holder of volume `id`, which has no initiators.
+    ///
+    /// # Errors
+    /// Retryable: the holder may serve either strays or another guest, which a pending denial would evict.
+    fn may_have_unreported_strays(&self, id: VolumeId) -> Result<bool, Refusal> {
+        let volume = &self.state.volumes()[&id];
+        let report = self.leader.term.observations.attachment(id);
+        let serves_initiators = report.is_some_and(|it| it.serves_initiators);
+        let is_taken = volume.guests.is_taken();
+        let is_cleared = !serves_initiators && self.leader.has_sealed(id, volume.generation);
+        if is_cleared || !self.state.may_have_strays(id) {
+            return Ok(false);
+        }
+        if !is_taken && (serves_initiators || volume.is_evicted()) {
+            return Ok(true);
+        }
+        let message = format!(
+            "remote hosts from before the metadata recovery may still use volume `{0}`: try again when its client has \
+             reported, or run `cairn volume evict {0}` first",
+            volume.name
+        );
+        Err(Refusal::new(Code::Busy, message))
     }
 
     /// Fails while a new leader has not had the time to receive a report from each portal.

@@ -86,6 +86,10 @@ fn bind_to_other_tenant(rig: &mut Rig, export: u8) {
 
 /// Makes the holder report `phase`, and lets the leader act on it.
 fn report_phase(rig: &mut Rig, phase: GroupPhase) {
+    report_attachment(rig, phase, false);
+}
+
+fn report_attachment(rig: &mut Rig, phase: GroupPhase, serves_initiators: bool) {
     let group = GroupReport {
         epoch: Epoch(1),
         phase,
@@ -98,6 +102,7 @@ fn report_phase(rig: &mut Rig, phase: GroupPhase) {
         groups: [(GroupIndex(0), group)].into(),
         damaged_blocks: 0,
         repaired_blocks: 0,
+        serves_initiators,
     };
     assert!(rig.call(|leader, cx| leader.term.observations.record_attachment(V, report, cx.state, cx.now)));
     rig.pass(1);
@@ -382,6 +387,81 @@ fn denial_after_recovery_covers_strays_that_are_reported_later() {
         rig.claim_as(1, name, Drained);
         assert!(!is_listed(&rig, name));
     }
+}
+
+/// Checks that the only denial from after the recovery is for `nqn`, closes `stray`, and ends with its confirmation.
+#[track_caller]
+fn confirm_placeholder(rig: &mut Rig, nqn: &str, stray: GuestName) {
+    let pending = Vec::from_iter(rig.state().targets()[&V].denied().filter(|it| !it.is_unconfirmed));
+    assert_eq!(Vec::from_iter(pending.iter().map(|it| it.nqn.as_str())), [nqn]);
+    let name = pending[0].name;
+    let update = rig.report_initiators(1, &[stray]);
+    assert_eq!(update.denied, [stray.to_string(), name.to_string()]);
+    rig.claim_as(1, name, Drained);
+    assert!(!is_listed(rig, name));
+}
+
+#[test]
+fn denial_of_an_unlisted_host_after_recovery_waits_for_a_holder_that_serves_initiators() {
+    for nqn in [Some("nqn.a"), None] {
+        let mut rig = Rig::with_portals(false);
+        let backup = rig.state().clone();
+        let stray = rig.allow("nqn.a");
+        rig.serve_path(1, stray);
+        rig.recover_while_serving(backup, &[]);
+        let deny = DenyInitiator::new(by_name("v"), nqn.map(String::from));
+        assert_eq!(attempt(&mut rig, deny.clone()), Err(Code::Busy));
+        report_attachment(&mut rig, GroupPhase::Serving, true);
+        rig.apply(deny.clone());
+        rig.apply(deny);
+        confirm_placeholder(&mut rig, nqn.unwrap_or("nqn.unknown"), stray);
+        assert_eq!(rig.state().target(V), None);
+    }
+}
+
+#[test]
+fn denial_after_recovery_waits_for_strays_if_the_host_has_no_entry_or_only_a_restored_denial() {
+    for nqn in ["nqn.a", "nqn.c"] {
+        let (mut rig, a, b) = served();
+        rig.deny("nqn.a");
+        let backup = rig.state().clone();
+        rig.claim_as(1, a, Drained);
+        let stray = rig.allow(nqn);
+        rig.serve_path(1, stray);
+        rig.recover_while_serving(backup, &[]);
+        rig.deny(nqn);
+        rig.claim_as(1, a, Drained);
+        assert!(!is_listed(&rig, a));
+        confirm_placeholder(&mut rig, nqn, stray);
+        assert!(is_listed(&rig, b) && !rig.state().volumes[&V].is_evicted());
+    }
+}
+
+#[test]
+fn denial_after_recovery_leaves_other_guests_and_idle_volumes_alone() {
+    fn assert_no_effect(rig: &mut Rig) {
+        let before = rig.state().volumes[&V].clone();
+        rig.deny("nqn.a");
+        rig.apply(DenyInitiator::new(by_name("v"), None));
+        assert_eq!((rig.state().target(V), &rig.state().volumes[&V]), (None, &before));
+    }
+    let mut rig = Rig::with_portals(false);
+    rig.apply_as(&exporter(1), forced_attach(1));
+    rig.recover_while_serving(rig.state().clone(), &[]);
+    report_phase(&mut rig, GroupPhase::Serving);
+    assert_no_effect(&mut rig);
+    rig.apply_as(&exporter(1), forced_attach(1));
+    rig.fixture.release(V, true);
+    assert_no_effect(&mut rig);
+    assert_eq!(rig.claim_as(1, GuestName::NONE, Take), Granted);
+    rig.apply_as(&exporter(1), forced_attach(1));
+    // Only the new guest's seal fences the strays.
+    assert_eq!(
+        attempt(&mut rig, DenyInitiator::new(by_name("v"), None)),
+        Err(Code::Busy)
+    );
+    report_phase(&mut rig, GroupPhase::Serving);
+    assert_no_effect(&mut rig);
 }
 
 proptest! {

@@ -1,10 +1,11 @@
 //! Denies initiators, and decides when a denied one can't write any more (rule NV2).
 
+use cairn_api::Code;
 use cairn_proto::ids::{Generation, GuestName, VolumeId};
 use cairn_proto::nvme::INITIATORS_MAX;
 
 use super::allow::check_nqn;
-use super::{Initiator, Target};
+use super::{Initiator, Target, initiator_name};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
@@ -35,7 +36,8 @@ record! {
         /// The host to deny; `None` for all.
         pub nqn: Option<String>,
         /// The initiators that the holder still serves although a metadata recovery has lost their entries. The leader
-        /// adds them. Any of them may be this host, so all are denied.
+        /// adds them. Any of them may be this host, so all are denied. [`GuestName::NONE`] stands for those that the
+        /// holder may not have reported yet.
         pub strays: Vec<GuestName>,
     }
 }
@@ -134,15 +136,38 @@ impl State {
         let nqn = command.nqn.as_deref();
         nqn.map_or(Ok(()), check_nqn)?;
         let (id, volume) = self.find(&command.volume)?;
-        if !command.strays.is_empty() && (self.target(id).is_some() || !volume.guests.is_taken()) {
-            let host = Initiator::new(nqn.unwrap_or(UNKNOWN_NQN), GuestName::NONE);
+        let listed = self.target(id).map_or(0, |target| target.initiators.len());
+        let has_other_guest = listed == 0 && volume.guests.is_taken();
+        let strays = Vec::from_iter(command.strays.iter().copied().filter(|it| *it != GuestName::NONE));
+        let must_wait =
+            !has_other_guest && self.may_have_strays(id) && (listed > 0 || command.strays.contains(&GuestName::NONE));
+        if must_wait && listed >= 2 * INITIATORS_MAX && !self.has_entry_to_await(id, nqn) {
+            let message = format!("volume `{}` has too many pending denials: try again", volume.name);
+            return Err(Refusal::new(Code::Busy, message));
+        }
+        let host = Initiator::new(nqn.unwrap_or(UNKNOWN_NQN), GuestName::NONE);
+        if !strays.is_empty() && !has_other_guest {
             self.targets.by_volume.get_or_insert_with(id, Target::default);
             self.change_target(time_ms, id, |target, volume| {
-                target.deny_strays(&mut volume.guests, &command.strays, &host, time_ms);
+                target.deny_strays(&mut volume.guests, &strays, &host, time_ms);
             });
+        }
+        if must_wait && !self.has_entry_to_await(id, nqn) {
+            // A placeholder, which is denied below. Its name is that of the event of its denial, so the holder can
+            // learn it only from a response that closes the strays too.
+            let name = initiator_name(self.incarnation, self.last_event() + 1);
+            let target = self.targets.by_volume.get_or_insert_with(id, Target::default);
+            target.initiators.push(Initiator { name, ..host });
         }
         self.deny_initiators(time_ms, id, nqn);
         Ok(self.outcome_of(id))
+    }
+
+    /// Returns whether the host `nqn`, or any host, has an entry whose denial covers the strays of volume `id`. A
+    /// denial from a backup does not: the holder may have confirmed it already, without closing them.
+    fn has_entry_to_await(&self, id: VolumeId, nqn: Option<&str>) -> bool {
+        let mut entries = self.target(id).into_iter().flat_map(|target| &target.initiators);
+        entries.any(|it| nqn.is_none_or(|nqn| it.nqn == nqn) && (it.denial.is_none() || !it.is_unconfirmed))
     }
 
     /// Denies the host `nqn` of volume `id`, or all its hosts.

@@ -181,6 +181,13 @@ impl State {
             && self.target(id).is_none_or(|target| target.initiator(name).is_none())
     }
 
+    /// Returns false if the state alone shows that no stray can write to volume `id`. Only a recovery sets the floor of
+    /// the generation, so a volume without one was created later.
+    pub(crate) fn may_have_strays(&self, id: VolumeId) -> bool {
+        let volume = &self.volumes[&id];
+        self.recovery.has_begun && volume.generation_floor > 0 && !volume.is_at_rest()
+    }
+
     /// Fails if volume `id` has initiators, even if all are denied.
     pub(super) fn check_no_initiators(&self, id: VolumeId) -> Result<(), Refusal> {
         match self.target(id) {

@@ -60,6 +60,7 @@ fn tell(story: &mut Story, epoch: Epoch, count: usize) {
         .into(),
         damaged_blocks: 0,
         repaired_blocks: 0,
+        serves_initiators: false,
     };
     story
         .view

@@ -611,6 +611,7 @@ fn move_is_not_cancelled_while_the_group_waits_for_its_destination() {
         groups: Default::default(),
         damaged_blocks: 0,
         repaired_blocks: 0,
+        serves_initiators: false,
     };
     let wait = GroupWait {
         number: 1,

@@ -49,6 +49,7 @@ impl Story {
             groups: [(GroupIndex(0), group)].into(),
             damaged_blocks: 0,
             repaired_blocks: 0,
+            serves_initiators: false,
         };
         self.view
             .record_marked_report(id, report, (1, volume.revision), state, self.now);

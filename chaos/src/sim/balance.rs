@@ -158,7 +158,8 @@ impl World {
         } else {
             QUIET
         };
-        let end = self.now() + BALANCE_BOUND;
+        // A move to a disk that was replaced stays open until the leader stops waiting for that disk.
+        let end = self.now() + BALANCE_BOUND + self.replacement_delay();
         let mut changed = self.now();
         let mut begun = BTreeMap::new();
         let mut last = BTreeSet::new();

@@ -208,7 +208,8 @@ impl World {
         if self.changes.highest_quorum.is_empty() {
             return Ok(());
         }
-        let end = self.now() + FINISH_BOUND;
+        // A new member on a disk that was replaced gets a spare only when the leader stops waiting for that disk.
+        let end = self.now() + FINISH_BOUND + self.replacement_delay();
         self.pass(REQUEST_LIFETIME)?;
         loop {
             let state = self.newest_state().filter(|_| self.has_leader()).cloned();

@@ -68,8 +68,11 @@ pub(super) struct WriteState {
 
 impl WriteState {
     /// Returns the members that may not have this write yet.
+    ///
+    /// Nobody needs a write whose old content is being restored: the restoring writes cover its blocks, and say who
+    /// lacks them. A member that rejected it must remain a copy source, because their quorum may need a joining member.
     pub(super) fn awaited(&self) -> SlotMask {
-        if self.acknowledged {
+        if self.acknowledged || matches!(self.undo, Some(Undo::Writing { .. })) {
             self.pending
         } else {
             self.pending.or(self.unsent).or(self.refused)

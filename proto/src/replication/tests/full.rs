@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::stories::{attached, is_served, range};
-use super::world::World;
+use super::world::{Faults, World};
 use super::{ReplicationLimits, tiny, usual};
-use crate::replication::Notice;
+use crate::replication::{MemberRole, MemberStatus, Move, Notice};
 
 /// Member 1 is full, and lacks the `count` blocks that were written since.
 fn one_full(limits: ReplicationLimits, before: u32, count: u32) -> World {
@@ -194,4 +194,48 @@ fn write_blocked_on_offline_member_completes_when_a_full_member_has_space_again(
     assert!(!world.is_idle(0), "who is away may have room");
     world.devices[1].full = false;
     ends_soon(&mut world);
+}
+
+/// The old content needs a quorum, the quorum needs the joiner, and the joiner needs copies of the same blocks.
+#[test]
+fn joiner_is_filled_from_a_member_whose_rejected_write_is_being_undone() {
+    let limits = ReplicationLimits {
+        dirty_runs_max: 1,
+        eject_after: Duration::from_secs(1000),
+        ..usual()
+    };
+    let mut world = World::new(1, Faults::default(), limits);
+    world.copies = 2;
+    let [a, b, c] = [0, 1, 2].map(|d| world.devices[d].id);
+    for config in &mut world.meta.configs {
+        (config.in_sync, config.stale) = (vec![a, b], vec![c]);
+        config.moving = Some(Move { from: a, to: c });
+    }
+    world.attach();
+    (0..3).for_each(|d| world.connect(0, d));
+    world.run_until("it joins", |world| {
+        let joins = |member: &MemberStatus| member.role == MemberRole::Joining;
+        world.status(0)[0].members.iter().any(joins)
+    });
+    // Two missed writes overflow the joiner's dirty map, so that it lacks the whole chunk.
+    world.disconnect(0, 2);
+    for block in [0, 5] {
+        world.submit(0, range(block, 1), true);
+        world.run_until("written", |world| world.is_idle(0));
+    }
+    world.devices[1].full = true;
+    world.submit(0, range(2, 1), true);
+    while world.deliver_to(0, 0) {}
+    world.crash(0);
+    world.run_until("the old content is being written", |world| {
+        world.status(0)[0].writes == 2
+    });
+    world.devices[1].full = false;
+    world.connect(0, 2);
+    world.run_until("the write has ended", |world| world.is_idle(0));
+    assert_eq!(world.results.get("no space"), Some(&1));
+    assert!(world.meta.configs[0].in_sync.contains(&c));
+    world.submit(0, range(2, 1), false);
+    world.run_until("read", |world| world.is_idle(0));
+    world.history.check().unwrap();
 }

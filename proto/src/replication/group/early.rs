@@ -117,6 +117,11 @@ enum Stage {
 }
 
 impl Group {
+    /// Returns the blocks of the early read `read`, unless it has ended.
+    pub(super) fn early_read_range(&self, read: u64) -> Option<BlockRange> {
+        self.io.early.reads.get(&read).map(|state| state.range)
+    }
+
     /// Schedules guest I/O to start no later than `at`, even if the comparison of the group's replicas has not finished
     /// by then.
     pub(super) fn serve_early_from(&mut self, cx: &mut Context, at: Time) {

@@ -8,6 +8,7 @@ use super::compare::Comparison;
 use super::replica::{Health, RefusalStreak, SkipReason};
 use super::{Group, GroupQuery, Phase, Role, Slot, SlotMask};
 use crate::coverage::{self, Mark};
+use crate::frame::Class;
 use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
@@ -36,6 +37,7 @@ impl Group {
                 || replica.lag_ops > 0
                 || health.unhealthy_since.is_some()
                 || health.refusals.is_some()
+                || health.rejected_read.is_some()
         };
         // A member that does not respond to a write or a confirmation may be the one that the quorum is waiting for.
         let open = !self.io.open_writes.is_empty() || !self.io.held_reads.is_empty();
@@ -59,6 +61,7 @@ impl Group {
             let health = &mut self.replicas[slot].health;
             health.note(cx.now, troubled, cx.limits.healthy_after);
             health.refusals.take_if(|_| !refuses);
+            self.recheck_rejected_read(cx, slot);
         }
         let is_sealing = matches!(self.phase, Phase::Sealing);
         coverage::hit_if(
@@ -104,7 +107,8 @@ impl Group {
         !counts || replica.behind || self.is_refusing(cx, slot) || self.is_slow(cx, slot)
     }
 
-    /// Returns true if a member has very recently rejected a request to list its blocks, or to supply or accept a copy.
+    /// Returns true if a member has very recently rejected a request to list its blocks, to supply or accept a copy, or
+    /// to repeat a read.
     pub(super) fn is_refusing(&self, cx: &Context, slot: Slot) -> bool {
         let refuses = self.replicas[slot].health.refusals;
         refuses.is_some_and(|refuses| cx.now.saturating_since(refuses.last) <= cx.limits.retry_pause * 2)
@@ -337,6 +341,42 @@ impl Group {
         if now.saturating_since(since) >= timeout && compared.is_some_and(|compared| compared.contains(slot)) {
             let enough = self.needed_to_continue(cx);
             self.restart_compare_without(cx, SlotMask::one(slot), SkipReason::Refused, enough);
+        }
+    }
+
+    /// Remembers a guest's read that a member has rejected as unreadable. Another member serves the guest, so without a
+    /// recheck a replica that has lost part of its index would stay in sync until those blocks are written.
+    pub(super) fn note_rejected_read(&mut self, cx: &mut Context, slot: Slot, query: GroupQuery) {
+        let range = match query {
+            // A query without a ticket lists blocks, and its range may be too long for a read.
+            GroupQuery::Read { read, ticket: Some(_) } => self.io.reads.get(&read).map(|state| state.range),
+            GroupQuery::EarlyRead { read } => self.early_read_range(read),
+            _ => None,
+        };
+        if range.is_some() {
+            self.replicas[slot].health.rejected_read = range;
+            self.schedule_health_check(cx);
+        }
+    }
+
+    /// Repeats the read that the member in `slot` has rejected. A transient read error ends with the first answer,
+    /// whereas each further rejection counts as a refusal, so that the member is ejected or replaced.
+    fn recheck_rejected_read(&mut self, cx: &mut Context, slot: Slot) {
+        let replica = &mut self.replicas[slot];
+        // A joining member is compared anyway, and a single member has no source for a replacement.
+        if !self.in_sync.contains(slot) || self.in_sync.len() < 2 {
+            replica.health.rejected_read = None;
+        }
+        let Some(range) = replica.health.rejected_read else {
+            return;
+        };
+        let is_in_flight = cx
+            .requests
+            .of_group(self.index)
+            .any(|(query, sent)| query == GroupQuery::Recheck && sent.to.contains(slot));
+        if replica.joined && self.informed.contains(slot) && self.phase.is_serving() && !is_in_flight {
+            let read = self.read_message(cx, range);
+            self.send(cx, SlotMask::one(slot), Class::Repair, read, GroupQuery::Recheck);
         }
     }
 

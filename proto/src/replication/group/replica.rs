@@ -140,6 +140,8 @@ pub(super) struct Health {
     pub(super) rejoin_pause: Duration,
     /// Set while the device keeps rejecting requests to list its blocks or to handle copies.
     pub(super) refusals: Option<RefusalStreak>,
+    /// The blocks of a guest's read that the device has rejected as unreadable, until it has answered a repetition.
+    pub(super) rejected_read: Option<BlockRange>,
     /// Time until which the device is assumed to have no space for new data.
     pub(super) full_until: Time,
     /// True if reads of damaged blocks no longer wait for this device, until it joins again (rule FD7).

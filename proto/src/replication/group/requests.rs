@@ -26,6 +26,8 @@ pub(crate) enum GroupQuery {
     TrialRead { ticket: ReadTicket },
     /// Serve a guest's read before the replica comparison has finished.
     EarlyRead { read: u64 },
+    /// Repeat a guest's read that the member has rejected as unreadable, to find out whether the fault lasts.
+    Recheck,
     /// List block versions, for the comparison of all the group's replicas.
     Reconcile { id: u64 },
     /// List block versions, to resync `target` by comparing it with an up-to-date member.
@@ -104,6 +106,7 @@ impl Group {
             (GroupQuery::EarlyRead { read }, Message::ReadAnswer(response)) => {
                 self.handle_early_response(cx, read, slot, Some(response))
             }
+            (GroupQuery::Recheck, Message::ReadAnswer(_)) => self.replicas[slot].health.rejected_read = None,
             (GroupQuery::UndoRead { seq }, Message::ReadAnswer(response)) => {
                 self.undo_read(cx, seq, slot, Some(response))
             }
@@ -155,6 +158,7 @@ impl Group {
                 self.request_lost(cx, slot, query, ReadFailure::RetryLater);
             }
             (FailureKind::Unreadable, _) => {
+                self.note_rejected_read(cx, slot, query);
                 self.record_refusal(cx, slot, query);
                 self.request_lost(cx, slot, query, ReadFailure::Unreadable);
             }
@@ -210,6 +214,8 @@ impl Group {
             }
             GroupQuery::TrialRead { ticket } => cx.members[m].end_trial_read(ticket, None),
             GroupQuery::EarlyRead { read } => self.handle_early_response(cx, read, slot, None),
+            // The next health check repeats it.
+            GroupQuery::Recheck => {}
             GroupQuery::Reconcile { id } => {
                 // A skipped member's list request stays outstanding until it is ejected. Its loss must not abort a
                 // later comparison.

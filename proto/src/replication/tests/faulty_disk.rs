@@ -1192,3 +1192,23 @@ fn served_group_reports_a_member_that_it_can_neither_repair_nor_eject() {
         (GroupPhase::Serving, vec![world.devices[A].id])
     );
 }
+
+#[test]
+fn member_that_rejects_a_read_is_reported_only_if_the_fault_lasts() {
+    let is_reported = |faulty: usize, lasts: bool| {
+        let mut world = written(Planted::Nothing);
+        eject(&mut world, C);
+        while world.deliver_any() {}
+        world.devices[faulty].rejects_reads = true;
+        world.read(0, range(BLOCK, 1));
+        world.run_until("the other member has served the read", |world| world.is_idle(0));
+        world.devices[faulty].rejects_reads = lasts;
+        run_for(&mut world, usual().eject_after * 3);
+        let status = world.status(0).remove(0);
+        let device = world.devices[faulty].id;
+        status.members.iter().any(|it| it.device == device && it.refuses)
+    };
+    // The holder chooses which of the two members gets the read.
+    assert!(is_reported(A, true) || is_reported(B, true));
+    assert!(!is_reported(A, false) && !is_reported(B, false));
+}

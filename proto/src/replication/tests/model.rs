@@ -32,6 +32,8 @@ pub(super) struct Device {
     pub(super) full: bool,
     /// A part of its index is lost: it can't say what it holds, and takes no copies.
     pub(super) unlisted: bool,
+    /// It rejects reads, as it does for blocks whose part of the index is unreadable.
+    pub(super) rejects_reads: bool,
     pub(super) seal: Generation,
     pub(super) groups: Vec<GroupIndex>,
     pub(super) blocks: BTreeMap<(ChunkIndex, Layer, u32), Held>,
@@ -69,6 +71,7 @@ impl Device {
             alive: true,
             full: false,
             unlisted: false,
+            rejects_reads: false,
             seal: Generation::NONE,
             groups: Vec::new(),
             blocks: BTreeMap::new(),
@@ -326,6 +329,7 @@ impl Device {
                 self.copy_hole(hole);
                 Ok(durable(self.commit))
             }
+            Message::Read(_) if self.rejects_reads => Err(FailureKind::Unreadable),
             Message::Read(read) => Ok(self.read(read)),
             Message::Collect(collect) => Ok(self.collect(collect)),
             _ => unreachable!("handled before"),

@@ -9,7 +9,8 @@
 //!
 //! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
 //! is the only spare for a group without a quorum. If the disk's damaged index blocks a group and each spare is
-//! draining, the operator cancels the drains.
+//! draining, the operator cancels the drains. If an unreadable part of its index keeps a change of the replicas
+//! waiting, the operator replaces the disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use cairn_proto::ids::{CommitSeq, GroupId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
+use cairn_storage_node::store::api::{DamagedMetadata, MetadataKind};
 use cairn_storage_node::testing::{MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
 
@@ -155,9 +157,7 @@ impl World {
             || self.is_bad_disk_useless()
             || self.is_bad_disk_needed_as_spare()
         {
-            self.kill(Process::Node(node), false);
-            self.replace_bad_disk();
-            self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
+            self.restart_with_new_disk();
         }
         if self.is_bad_disk_blocking_without_spare() {
             self.make_room()?;
@@ -221,23 +221,62 @@ impl World {
             return false;
         }
         let needed = |id: &GroupId| state.volumes()[&id.volume].quorums().in_sync_min();
-        let present = |group: &Group| {
-            let nodes = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
-            Vec::from_iter(nodes.filter(|node| !self.losses.holds(Process::Node(*node))))
-        };
         let lacks_spare = |id: &GroupId, group: &Group| {
-            let left = present(group);
+            let left = self.present_members(group);
             let with_victim = [left.as_slice(), &[victim]].concat();
             left.len() < needed(id)
                 && self.places(state, &left) < needed(id)
                 && self.places(state, &with_victim) >= needed(id)
         };
-        // The replacement must not destroy the last copy of an acknowledged write.
-        let has_other_copies = |id: &GroupId, group: &Group| {
-            !group.in_sync.contains(&device) || (needed(id) >= 2 && present(group).len() == group.in_sync.len())
+        state.groups().iter().any(|(id, group)| lacks_spare(id, group)) && self.is_bad_disk_dispensable(state)
+    }
+
+    /// Returns the nodes of the in-sync members of `group` that are not lost.
+    fn present_members(&self, group: &Group) -> Vec<u8> {
+        let nodes = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
+        Vec::from_iter(nodes.filter(|node| !self.losses.holds(Process::Node(*node))))
+    }
+
+    /// Whether the faulty disk can be replaced without destroying the last copy of an acknowledged write.
+    fn is_bad_disk_dispensable(&self, state: &State) -> bool {
+        let device = self.setup.device(self.victim());
+        state.groups().iter().all(|(id, group)| {
+            let needed = state.volumes()[&id.volume].quorums().in_sync_min();
+            !group.in_sync.contains(&device)
+                || (needed >= 2 && self.present_members(group).len() == group.in_sync.len())
+        })
+    }
+
+    /// Whether a verification (rule RC6) waits for a part of the faulty disk's index that lies in a bad sector, and the
+    /// disk can be replaced. The store takes a read error as transient, so it only reports that part. The change then
+    /// "waits as long as a block can't be repaired" (the guide's `operate/changes.md`), and the advice for
+    /// `device-damaged` applies: "If damage persists or recurs, replace the disk".
+    pub(super) fn is_bad_disk_blocking_verification(&self) -> bool {
+        if !self.options.has_bad_disk() {
+            return false;
+        }
+        let node = self.victim();
+        let Some(host) = self.host_of(Process::Node(node)) else {
+            return false;
         };
-        state.groups().iter().any(|(id, group)| lacks_spare(id, group))
-            && state.groups().iter().all(|(id, group)| has_other_copies(id, group))
+        let is_unreadable_index = |found: &DamagedMetadata| {
+            matches!(found.kind, MetadataKind::IndexPage { .. } | MetadataKind::Leaf { .. })
+                && !found.is_repaired
+                && self.disks[usize::from(node)].has_bad_sector(found.place)
+        };
+        host.damaged_metadata().iter().any(is_unreadable_index)
+            && host.status().verifications.iter().any(|it| it.damaged)
+            && self
+                .newest_state()
+                .is_some_and(|state| self.is_bad_disk_dispensable(state))
+    }
+
+    /// Stops the node of the faulty disk, and starts it again with an empty disk.
+    pub(super) fn restart_with_new_disk(&mut self) {
+        let process = Process::Node(self.victim());
+        self.kill(process, false);
+        self.replace_bad_disk();
+        self.later(Duration::ZERO, Strike::Restart(process));
     }
 
     /// Whether `node` has the faulty disk, and a fault may have hit the store's metadata, so that the store may rightly

@@ -274,6 +274,11 @@ impl Disk {
         self.bad_blocks.insert(at);
     }
 
+    /// Whether reads of the block `at` fail until it is written again.
+    pub fn has_bad_sector(&self, at: DeviceBlock) -> bool {
+        self.bad_blocks.contains(&at)
+    }
+
     /// Makes the next read of the store's metadata (if `of_store`) or of guest data (otherwise) return the content at
     /// `from`.
     pub fn misdirect_read(&mut self, from: DeviceBlock, of_store: bool) {

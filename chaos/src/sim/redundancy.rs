@@ -30,6 +30,8 @@ use crate::checker::history::Violation;
 /// Virtual time in which a change of the number of replicas must finish once all faults have ended. It includes the
 /// minute for which the leader waits for a dead holder.
 const FINISH_BOUND: Duration = Duration::from_secs(480);
+/// Virtual time for which the operator lets a change wait for an unreadable index, before replacing that disk.
+const DAMAGE_PATIENCE: Duration = Duration::from_secs(120);
 /// Virtual time after which no request of the operator is in flight any more.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum time from a request to change the replicas until a user locks a snapshot, in a seed with locks. The lock
@@ -203,13 +205,14 @@ impl World {
     }
 
     /// Waits until all changes of the number of replicas have finished. The operator cancels those for which the
-    /// cluster has too few usable nodes.
+    /// cluster has too few usable nodes, and replaces a disk whose unreadable index keeps one waiting.
     pub(super) fn finish_replica_changes(&mut self) -> Result<(), Violation> {
         if self.changes.highest_quorum.is_empty() {
             return Ok(());
         }
         // A new member on a disk that was replaced gets a spare only when the leader stops waiting for that disk.
-        let end = self.now() + FINISH_BOUND + self.replacement_delay();
+        let mut end = self.now() + FINISH_BOUND + self.replacement_delay();
+        let patient_until = self.now() + DAMAGE_PATIENCE;
         self.pass(REQUEST_LIFETIME)?;
         loop {
             let state = self.newest_state().filter(|_| self.has_leader()).cloned();
@@ -236,6 +239,10 @@ impl World {
                     self.request_redundancy(self.index_of(id), state.volumes()[&id].redundancy())?;
                     pause = REQUEST_LIFETIME;
                 }
+            }
+            if self.now() >= patient_until && self.is_bad_disk_blocking_verification() {
+                self.restart_with_new_disk();
+                end += self.replacement_delay();
             }
             self.pass(pause)?;
         }

@@ -1,5 +1,6 @@
 //! The window that the loud volumes of an export share beside a quiet one. `cairn-benches model` measures the rates.
 
+use cairn_client::volume::limits::QUIET_HOLD;
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::wait::{busy_wait_until, wait_until};
 
@@ -16,6 +17,8 @@ fn heavy_volume_is_throttled_only_while_a_light_volume_is_active_on_another_thre
     let mut quiet = Connection::open(&dev.socket(), "quiet").unwrap();
     let pattern = |round: u32| Vec::from_iter((0..REQUEST_BYTES).map(|at| (at / 509 + round) as u8));
 
+    // `cairn dev` has just read each volume to see that it is ready, so `quiet` still counts as active.
+    std::thread::sleep(QUIET_HOLD);
     let first = pattern(0);
     for _ in 0..2 {
         loud.write(0, &[1; 4096]);

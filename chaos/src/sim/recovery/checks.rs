@@ -380,11 +380,25 @@ impl World {
         // If a growth has added this group, devices of an older group must know of it too, or a recovery would not look
         // for it (rule G3).
         let older = || count(&|found| describes(found, 0) && found.groups.iter().any(|(of, _)| *of < index));
+        // The group is announced only once, and a member that knew of it may have lost its disk since. Such a member
+        // can't be among the `S(I)` that a recovery must hear (rule M7), so it hides the group no more than one that
+        // knows of it.
+        let replaced = || {
+            let groups = (0..index.0).map(|of| GroupId {
+                index: GroupIndex(of),
+                ..id
+            });
+            groups
+                .filter_map(|of| self.recoveries.seen.last_in_sync(of))
+                .map(|in_sync| in_sync.iter().filter(|it| self.setup.node_of(it).is_none()).count())
+                .max()
+                .unwrap_or(0)
+        };
         let volume = &self.volumes[session.volume].created.volume;
         let needed = volume.quorums().in_sync_min();
         let words = if own < needed {
             format!("only {own} devices have epoch {epoch} and the size for this: {op}")
-        } else if index.0 >= volume.layout.stripes() && older() < needed {
+        } else if index.0 >= volume.layout.stripes() && older() + replaced() < needed {
             format!("too few devices of older groups know of group {index}: {op}")
         } else {
             return Ok(());

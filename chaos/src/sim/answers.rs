@@ -317,6 +317,7 @@ impl World {
                     || self.users.has_forced(id)
                     || self.recoveries.seen.is_outlived(id, session_generation)
                     || self.has_other_owner(index)
+                    || self.is_evicted(index)
                 {
                     self.close_fenced(index);
                     return Ok(());

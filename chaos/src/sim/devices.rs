@@ -502,6 +502,16 @@ impl World {
         owner.is_some_and(|owner| owner != named.first_session)
     }
 
+    /// Whether the operator has evicted a guest from the volume of `session`, and the metadata servers list the
+    /// session's guest as having lost it. No newer generation need exist yet: a recovery turns a pending eviction into
+    /// a revocation of the holder, which the client can learn of before a repair worker attaches the volume.
+    pub(super) fn is_evicted(&self, session: usize) -> bool {
+        let named = self.names.guests[session];
+        let name = GuestName::of_id(&format!("guest-{}", named.first_session));
+        let seen = self.devices.seen.get(&named.volume);
+        self.devices.has_evicted(named.volume) && seen.is_some_and(|it| it.record.lost_names().contains(&name))
+    }
+
     pub(super) fn watch_guests(&mut self) -> Result<(), Violation> {
         let mut states = self
             .meta_states()

@@ -23,6 +23,14 @@ pub struct Damaged {
 }
 
 impl Damaged {
+    /// Returns the report that the replica has lost part of its index, so that the device can't name the blocks. It has
+    /// one extent in [`Layer::HEAD`], which no stored block has.
+    pub fn lost_index(holder: Holder, group: GroupIndex) -> Damaged {
+        let block = BlockRange::new(ChunkIndex(0), 0, 1).expect("a chunk has a first block");
+        let runs = vec![(Layer::HEAD, block)];
+        Damaged { holder, group, runs }
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         let count = self.runs.len();
         assert!((1..=DAMAGED_RUNS_MAX).contains(&count), "{count} runs in one message");

@@ -257,6 +257,9 @@ pub(super) const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);
 /// Time after the end of a wait during which the awaited member may not join, so that it is ejected (rule FD11).
 pub(super) const EJECTION_AFTER_WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// Time for which a device's report of a lost index counts. The device repeats it every 2 s.
+pub(super) const INDEX_LOSS_REPORT_VALID: Duration = Duration::from_secs(5);
+
 /// Maximum number of damaged blocks recorded per group member in order to count each only once.
 pub(super) const DAMAGE_NOTED_MAX: usize = 4096;
 

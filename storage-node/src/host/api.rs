@@ -286,7 +286,7 @@ pub struct HostStatus {
     pub held: Vec<Holder>,
     /// The holders that have just pinged the device, as they do when they can't reach the leader (rule D10).
     pub pinging_clients: Vec<cairn_proto::ids::ClientId>,
-    /// Sorted list of at most 64 volumes that have known damaged blocks on this device.
+    /// Sorted list of at most 64 volumes that have known damaged blocks, or a partly lost index, on this device.
     pub damaged_volumes: Vec<VolumeId>,
     /// Progress of the scrub and of compaction.
     pub scrub: ScrubStatus,

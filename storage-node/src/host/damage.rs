@@ -39,9 +39,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .collect()
     }
 
-    /// Returns up to `DAMAGED_VOLUMES_MAX` volumes that have known damaged or lost blocks on this device.
+    /// Returns up to `DAMAGED_VOLUMES_MAX` volumes that have known damaged or lost blocks on this device, or a
+    /// replica that has lost part of its index.
     pub(super) fn damaged_volumes(&self) -> Vec<VolumeId> {
         let damaged = self.store.damage().map(|(group, ..)| group.volume);
+        let damaged = damaged.chain(self.store.lost_replicas().map(|group| group.volume));
         let volumes = BTreeSet::from_iter(damaged.chain(self.store.volumes_with_lost_blocks()));
         volumes.into_iter().take(DAMAGED_VOLUMES_MAX).collect()
     }
@@ -53,7 +55,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Returns the time at which clients are next notified of damaged blocks in their volumes, or `None` if there is no
     /// damage or no connection.
     pub(super) fn damage_wake(&self) -> Option<cairn_proto::time::Time> {
-        (self.store.damaged_blocks() > 0 && !self.connections.is_empty()).then_some(self.next_damage)
+        let has_damage = self.store.damaged_blocks() > 0 || self.store.may_have_lost_replicas();
+        (has_damage && !self.connections.is_empty()).then_some(self.next_damage)
     }
 
     /// Notifies each connected client of the damaged blocks that this device has in the client's attached volumes. The
@@ -84,6 +87,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     let group = group.index;
                     notices.push((*conn, Damaged { holder, group, runs }));
                 }
+            }
+        }
+        for group in self.store.lost_replicas() {
+            if let Some((conn, holder)) = holders.get(&group.volume) {
+                notices.push((*conn, Damaged::lost_index(*holder, group.index)));
             }
         }
         for (conn, damaged) in notices {

@@ -171,6 +171,14 @@ pub trait ReplicaStore {
     fn is_index_lost(&self, _group: GroupId) -> bool {
         false
     }
+    /// Iterates over the replicas that must be rebuilt. See [`Store::lost_replicas`].
+    fn lost_replicas(&self) -> impl Iterator<Item = GroupId> {
+        std::iter::empty()
+    }
+    /// Whether [`Self::lost_replicas`] may yield anything. Cheap enough to call after each event.
+    fn may_have_lost_replicas(&self) -> bool {
+        self.lost_replicas().next().is_some()
+    }
 }
 
 impl DeviceHost {
@@ -459,5 +467,13 @@ impl ReplicaStore for Store {
 
     fn is_index_lost(&self, group: GroupId) -> bool {
         Store::is_index_lost(self, group)
+    }
+
+    fn lost_replicas(&self) -> impl Iterator<Item = GroupId> {
+        Store::lost_replicas(self)
+    }
+
+    fn may_have_lost_replicas(&self) -> bool {
+        Store::may_have_lost_replicas(self)
     }
 }

@@ -524,6 +524,18 @@ impl Store {
         self.engine().is_some_and(|engine| engine.cx.index.is_index_lost(group))
     }
 
+    /// Iterates over the replicas that are known to have lost an index page or leaf, and so must be rebuilt.
+    pub fn lost_replicas(&self) -> impl Iterator<Item = GroupId> {
+        let engine = self.engine().into_iter();
+        engine.flat_map(|engine| engine.cx.index.lost_replicas())
+    }
+
+    /// Whether [`Store::lost_replicas`] may yield anything. Takes constant time.
+    pub fn may_have_lost_replicas(&self) -> bool {
+        self.engine()
+            .is_some_and(|engine| engine.cx.index.may_have_lost_replicas())
+    }
+
     /// Returns the parts of the index that were found lost during recovery, or `None` before the store is open.
     pub fn lost_parts(&self) -> Option<&status::LostParts> {
         self.engine().map(|engine| engine.lost_parts())

@@ -465,6 +465,7 @@ impl Recovery {
         if loaded.index_lost {
             loaded.unmark_reused();
         }
+        loaded.index.note_lost_leaves();
         let LogCursor { position, ahead } = loaded.place;
         let mut taken = std::mem::take(&mut loaded.metadata);
         taken.extend(

@@ -12,6 +12,7 @@ use crate::frame::Class;
 use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
+use crate::replication::limits::INDEX_LOSS_REPORT_VALID;
 use crate::time::Time;
 
 impl Group {
@@ -38,6 +39,7 @@ impl Group {
                 || health.unhealthy_since.is_some()
                 || health.refusals.is_some()
                 || health.rejected_read.is_some()
+                || self.has_lost_index(cx, slot)
         };
         // A member that does not respond to a write or a confirmation may be the one that the quorum is waiting for.
         let open = !self.io.open_writes.is_empty() || !self.io.held_reads.is_empty();
@@ -56,6 +58,7 @@ impl Group {
     /// excludes a member from the running replica comparison.
     pub(crate) fn check_member_health(&mut self, cx: &mut Context) {
         for slot in self.writers().iter() {
+            self.count_lost_index_as_refusal(cx, slot);
             let troubled = self.is_unhealthy(cx, slot);
             let refuses = self.is_refusing(cx, slot);
             let health = &mut self.replicas[slot].health;
@@ -377,6 +380,26 @@ impl Group {
         if replica.joined && self.informed.contains(slot) && self.phase.is_serving() && !is_in_flight {
             let read = self.read_message(cx, range);
             self.send(cx, SlotMask::one(slot), Class::Repair, read, GroupQuery::Recheck);
+        }
+    }
+
+    /// Handles a member's report that it has lost part of its index. No request of this holder may ever meet the loss.
+    pub(super) fn note_lost_index(&mut self, cx: &mut Context, slot: Slot) {
+        self.replicas[slot].health.index_lost_until = cx.now + INDEX_LOSS_REPORT_VALID;
+        self.schedule_health_check(cx);
+    }
+
+    /// Returns true if the in-sync member in `slot` has recently reported that it has lost part of its index.
+    pub(super) fn has_lost_index(&self, cx: &Context, slot: Slot) -> bool {
+        self.in_sync.contains(slot) && cx.now < self.replicas[slot].health.index_lost_until
+    }
+
+    /// Treats a member with a lost index like one that rejects requests, so that it is ejected or replaced. That needs
+    /// a member with an intact index: without one, no replacement could be filled.
+    fn count_lost_index_as_refusal(&mut self, cx: &mut Context, slot: Slot) {
+        let has_source = self.in_sync.iter().any(|other| !self.has_lost_index(cx, other));
+        if self.phase.is_serving() && self.has_lost_index(cx, slot) && has_source {
+            self.record_refusal(cx, slot, GroupQuery::Recheck);
         }
     }
 

@@ -142,6 +142,8 @@ pub(super) struct Health {
     pub(super) refusals: Option<RefusalStreak>,
     /// The blocks of a guest's read that the device has rejected as unreadable, until it has answered a repetition.
     pub(super) rejected_read: Option<BlockRange>,
+    /// Time at which the device's last report expires that it has lost part of the replica's index.
+    pub(super) index_lost_until: Time,
     /// Time until which the device is assumed to have no space for new data.
     pub(super) full_until: Time,
     /// True if reads of damaged blocks no longer wait for this device, until it joins again (rule FD7).

@@ -62,7 +62,8 @@ impl Group {
             copied_blocks: replica.copied_blocks,
             comparing: replica.stale,
             refuses: self.is_held_up_by(cx, slot),
-            damaged_blocks: replica.damaged.len() as u64,
+            // A lost index hides at least one block. Counting it keeps a repair worker until the member is ejected.
+            damaged_blocks: (replica.damaged.len() as u64).max(u64::from(self.has_lost_index(cx, slot))),
             outstanding: pending.count(),
         }
     }

@@ -1212,3 +1212,23 @@ fn member_that_rejects_a_read_is_reported_only_if_the_fault_lasts() {
     assert!(is_reported(A, true) || is_reported(B, true));
     assert!(!is_reported(A, false) && !is_reported(B, false));
 }
+
+#[test]
+fn member_that_reports_a_lost_index_is_ejected_if_another_is_intact() {
+    let is_ejected = |faulty: &[usize]| {
+        let mut world = written(Planted::Nothing);
+        let until = world.now + usual().eject_after * 3;
+        let epoch = world.meta.configs[0].epoch;
+        while world.now < until {
+            for d in faulty {
+                let (device, group) = (world.devices[*d].id, GroupIndex(0));
+                let runs = vec![(Layer::HEAD, range(0, 1))];
+                world.tell(0, Event::Damaged { device, group, runs });
+            }
+            run_for(&mut world, usual().retry_pause);
+        }
+        world.meta.configs[0].epoch != epoch
+    };
+    assert!(is_ejected(&[A]));
+    assert!(!is_ejected(&[A, B, C]));
+}

@@ -55,6 +55,19 @@ fn damage_is_reported_to_holder_repeatedly_until_repaired() {
 }
 
 #[test]
+fn lost_index_is_reported_to_holder_and_leader() {
+    let mut world = World::new();
+    let conn = world.take(3);
+    world.host.store.lost_replicas = vec![GROUP];
+    world.pass(2_000);
+    assert_eq!(
+        told(&mut world, conn),
+        Some(Damaged::lost_index(holder(3), GROUP.index))
+    );
+    assert_eq!(world.host.status().damaged_volumes, [VOLUME]);
+}
+
+#[test]
 fn damage_is_reported_only_to_current_holder() {
     let mut world = World::new();
     let unauthenticated_peer = world.peer();

@@ -46,6 +46,7 @@ pub(super) struct HeldStore {
     pub(super) scrub: ScrubState,
     pub(super) damaged: Vec<(GroupId, Layer, BlockRange)>,
     pub(super) index_lost: bool,
+    pub(super) lost_replicas: Vec<GroupId>,
     pub(super) clearing: Option<u64>,
     pub(super) compression: Option<CompressionDemand>,
     pub(super) throttles_copies: bool,
@@ -148,6 +149,9 @@ impl ReplicaStore for HeldStore {
     }
     fn is_index_lost(&self, _group: GroupId) -> bool {
         self.index_lost
+    }
+    fn lost_replicas(&self) -> impl Iterator<Item = GroupId> {
+        self.lost_replicas.iter().copied()
     }
 }
 

@@ -572,9 +572,25 @@ impl Window {
                 self.shown = self.changes.merged(self.key.page, &page).entries.to_vec();
                 *entries = Some(born_entries(&self.shown, self.born_above));
             }
-            (None, Err(why)) => return WindowProgress::IndexDamaged(home, why),
+            (None, Err(why)) => {
+                if why == DamageCause::Mismatch {
+                    self.confirm_loss(cx, home);
+                }
+                return WindowProgress::IndexDamaged(home, why);
+            }
         }
         WindowProgress::IndexLoaded
+    }
+
+    /// Has the index load the page that was corrupt at `home`. If it still is, the index marks it as lost, and the
+    /// replica is reported and rebuilt. Otherwise that would wait for a request that needs the page.
+    fn confirm_loss(&self, cx: &mut Context, home: PagePointer) {
+        let chunk = cx.index.chunk(self.key.chunk);
+        let page = chunk.and_then(|chunk| chunk.pages.get(&self.key.page));
+        if matches!(page, Some(Page::OnDisk(at)) if *at == home) {
+            // After a read error, the next scrub pass tries again.
+            let _ = load_for_walk(cx, MissingPart::OnDisk(self.key, home));
+        }
     }
 
     /// Starts reading those raw blocks of the index page whose device location satisfies `wanted`. The page must be

@@ -247,6 +247,7 @@ impl Index {
             *page = Page::Resident(Box::new(resident));
         }
         if lost != 0 {
+            self.losses.suspects.insert(key.group);
             // Dirty the leaf, so that the loss is persisted. Keep the buffered changes: replay may be able to read the
             // page, and must not find more changes than the buffer can hold.
             self.change(key, effects, |chunk, pages| {
@@ -273,16 +274,21 @@ impl Index {
             return;
         }
         self.totals.replace(std::mem::take(&mut leaf.size), LeafSize::default());
+        let is_outside = |key: &ChunkKey| *key < from || range.1.is_some_and(|end| *key >= end);
+        self.losses.evicted.retain(is_outside);
         let Some(chunks) = decode_leaf(block, home, range, end) else {
             leaf.state = LeafState::Lost;
             leaf.pointer = None;
             effects.stale_leaves.push(home.place);
+            self.note_lost_leaves();
             return;
         };
         leaf.state = LeafState::Loaded;
         leaf.used.set(true);
         chunks.iter().for_each(|(_, chunk)| leaf.size.add(chunk));
         self.totals.replace(LeafSize::default(), leaf.size);
+        let with_loss = chunks.iter().filter(|(_, chunk)| chunk.has_lost_page());
+        self.losses.suspects.extend(with_loss.map(|(key, _)| key.group));
         self.chunks.extend(chunks);
         self.loaded.insert(from);
     }
@@ -327,7 +333,11 @@ impl Index {
             .range((Bound::Included(from), last))
             .map(|(key, _)| *key)
             .collect();
-        keys.iter().for_each(|key| drop(self.chunks.remove(key)));
+        for key in keys {
+            if self.chunks.remove(&key).is_some_and(|chunk| chunk.has_lost_page()) {
+                self.losses.evicted.insert(key);
+            }
+        }
         self.loaded.remove(&from);
         true
     }

@@ -21,6 +21,7 @@ pub(crate) mod freeze;
 pub(crate) mod leaf;
 pub(crate) mod load;
 pub(crate) mod loss_markers;
+mod losses;
 mod notes;
 mod page_table;
 mod pending_delete;
@@ -48,6 +49,7 @@ use crate::store::index::freeze::FrozenIndex;
 use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafSize, LeafState};
 use crate::store::index::load::Loads;
 use crate::store::index::loss_markers::LossMarkers;
+use crate::store::index::losses::IndexLosses;
 use crate::store::index::put::Put;
 use crate::store::index::recent::RecentChanges;
 use crate::store::index::resident::ResidentPage;
@@ -163,6 +165,7 @@ pub(crate) struct Index {
     /// Blocks that the index lists as data but that were found damaged on the device.
     damage: Damage,
     pub(crate) loss_markers: LossMarkers,
+    losses: IndexLosses,
     /// Page and leaf loads in flight, and the pages pinned in memory.
     loads: Loads,
     /// Pages, in layer 0, of the stacks in which the removal of deleted snapshots has freed data since the last
@@ -307,6 +310,7 @@ impl Index {
             planted: limits.planted,
             damage: Damage::default(),
             loss_markers: LossMarkers::default(),
+            losses: IndexLosses::default(),
             loads: Loads::default(),
             vacated: Vec::new(),
         }
@@ -515,7 +519,7 @@ impl Index {
             .range((Bound::Included(from), end.map_or(Bound::Unbounded, Bound::Excluded)))
     }
 
-    /// Whether part of the index of the replica of `group` is known to be lost. Checks only what is in memory.
+    /// Whether part of the index of the replica of `group` is known to be lost. Loads nothing from the device.
     pub(crate) fn is_index_lost(&self, group: GroupId) -> bool {
         let first = ChunkKey {
             group,
@@ -529,12 +533,10 @@ impl Index {
         };
         let (from, _) = self.leaf_of(first);
         let mut leaves = self.leaves.range(from..=last);
-        let is_broken = |page: &Page| matches!(page, Page::Lost);
         self.tables.is_inconsistent(group)
             || leaves.any(|(_, leaf)| leaf.state == LeafState::Lost)
-            || self
-                .chunks_of(group)
-                .any(|(_, chunk)| chunk.pages.values().any(is_broken))
+            || self.losses.has_evicted(group)
+            || self.chunks_of(group).any(|(_, chunk)| chunk.has_lost_page())
     }
 
     pub(crate) fn missing_leaf(&self, from: ChunkKey, leaf: &Leaf) -> Option<MissingPart> {

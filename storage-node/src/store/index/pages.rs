@@ -70,6 +70,7 @@ impl Index {
     /// Marks the index pages `keys` as lost: they stay in the index, but the state of their blocks is unknown.
     pub(super) fn mark_pages_lost(&mut self, keys: impl IntoIterator<Item = PageKey>, effects: &mut Effects) {
         for key in keys {
+            self.losses.suspects.insert(key.chunk.group);
             self.change(key.chunk, effects, |chunk, pages| {
                 pages.detach(chunk, key.page);
                 chunk.pages.get_or_insert(key.page, Page::Lost);

@@ -105,6 +105,7 @@ impl Index {
             self.reclaim(key, 0..=PAGES_PER_CHUNK as u8 - 1, effects);
         }
         self.reset_lost_leaves(group);
+        self.losses.remove_group(group);
     }
 
     /// Replaces the parts of lost index leaves that overlap the keys of `group` with empty leaves, so that a new

@@ -463,6 +463,7 @@ fn permanently_unreadable_index_page_is_reported_lost() {
         [GROUP, other].map(|group| rig.store.is_index_lost(group)),
         [true, false]
     );
+    assert_eq!(Vec::from_iter(rig.store.lost_replicas()), [GROUP]);
     // It is dropped and made anew.
     let epoch = Epoch(1);
     let drop = StoreRequest::DropReplica { group: GROUP, epoch };
@@ -478,7 +479,7 @@ fn permanently_unreadable_index_page_is_reported_lost() {
         let reply = rig.call(request);
         assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
     }
-    assert!(!rig.store.is_index_lost(GROUP));
+    assert!(!rig.store.is_index_lost(GROUP) && !rig.store.may_have_lost_replicas());
     assert!(matches!(rig.write(0, 0, 1, 30), StoreReply::Durable { .. }));
     rig.store.check_invariants();
 }

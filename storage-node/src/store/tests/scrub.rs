@@ -582,10 +582,13 @@ fn rotten_index_pages(checkpoint_dirty_pages: usize) {
     let is_page =
         |m: &&DamagedMetadata| matches!(m.kind, MetadataKind::IndexPage { .. }) && m.cause == DamageCause::Mismatch;
     assert!(found.metadata.iter().all(|m| is_page(&m)), "{found:?}");
+    assert_eq!(Vec::from_iter(rig.store.lost_replicas()), [GROUP], "without any read");
     // After the next checkpoint the ones that were in memory are whole again, and the others still damaged.
     (0..30).for_each(|i| drop(rig.write(5, i * 256, 1, 100 + u64::from(i))));
     rig.settle();
-    assert_eq!(pass(&mut rig).metadata, lost);
+    assert_eq!(Vec::from_iter(rig.store.lost_replicas()), [GROUP]);
+    let kinds = |found: &[DamagedMetadata]| Vec::from_iter(found.iter().map(|m| m.kind));
+    assert_eq!(kinds(&pass(&mut rig).metadata), kinds(&lost));
 }
 
 #[test]

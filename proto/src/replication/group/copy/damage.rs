@@ -64,6 +64,9 @@ impl Group {
             // Safe to ignore: a comparison lists damaged blocks anyway, and the device repeats its report.
             return;
         }
+        if matches!(runs, [(layer, _)] if *layer == Layer::HEAD) {
+            return self.note_lost_index(cx, slot);
+        }
         for (layer, range) in runs {
             if cx.settings.layout.group_of(range.chunk()) != self.index {
                 let message = format!(

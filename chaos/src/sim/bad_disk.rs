@@ -9,8 +9,8 @@
 //!
 //! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
 //! is the only spare for a group without a quorum. If the disk's damaged index blocks a group and each spare is
-//! draining, the operator cancels the drains. If an unreadable part of its index keeps a change of the replicas
-//! waiting, the operator replaces the disk.
+//! draining, the operator cancels the drains. If there is no spare at all, or an unreadable part of its index keeps a
+//! change of the replicas waiting, the operator replaces the disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use cairn_meta::state::State;
 use cairn_meta::state::model::Group;
 use cairn_proto::disk::DeviceBlock;
-use cairn_proto::ids::{CommitSeq, GroupId};
+use cairn_proto::ids::{CommitSeq, GroupId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
@@ -162,6 +162,11 @@ impl World {
         if self.is_bad_disk_blocking_without_spare() {
             self.make_room()?;
         }
+        if self.is_bad_disk_blocking_its_only_place() {
+            self.restart_with_new_disk();
+            // The new disk gets no replicas while its node is draining.
+            self.make_room()?;
+        }
         self.keep_image();
         self.later(TEND_INTERVAL, Strike::TendBadDisk);
         Ok(())
@@ -176,22 +181,52 @@ impl World {
             return false;
         }
         let Some(state) = self.newest_state() else { return false };
-        let device = self.setup.device(victim);
-        let is_blocked = |group: &GroupStatus| group.members.iter().any(|it| it.device == device && it.refuses);
-        let has_only_draining_spares = |group: &GroupStatus| {
-            let in_sync = group.members.iter().filter(|it| it.role == MemberRole::InSync);
-            let others = in_sync.filter_map(|it| self.setup.node_of(&it.device));
-            let taken = Vec::from_iter(others.filter(|node| *node != victim).map(|node| self.domain(node)));
-            let is_spare = |node: &u8| {
-                *node != victim && !self.losses.holds(Process::Node(*node)) && !taken.contains(&self.domain(*node))
-            };
-            let spares = Vec::from_iter((0..self.options.nodes).filter(is_spare));
+        self.groups_held_up_by_bad_disk().iter().any(|(_, group)| {
+            let spares = self.spares_for_bad_disk(group);
             !spares.is_empty() && spares.iter().all(|node| self.is_draining(state, *node))
+        })
+    }
+
+    /// Whether everything has healed, a replica on the faulty disk blocks a group that can't eject it (rule 20), no
+    /// other node could replace it, and the disk can be replaced. I/O then waits for a spare device, and only a new
+    /// disk in the same node can be one.
+    fn is_bad_disk_blocking_its_only_place(&self) -> bool {
+        if self.faulting.healed_at.is_none() || !self.may_be_unusable(self.victim()) {
+            return false;
+        }
+        let Some(state) = self.newest_state() else { return false };
+        let is_stuck = |(id, group): &(VolumeId, GroupStatus)| {
+            let in_sync = group.members.iter().filter(|it| it.role == MemberRole::InSync).count();
+            let needed = state.volumes().get(id).map(|volume| volume.quorums().in_sync_min());
+            needed.is_some_and(|needed| in_sync <= needed) && self.spares_for_bad_disk(group).is_empty()
         };
-        let sessions = self.sessions.iter().filter(|it| it.phase != SessionPhase::Over);
-        let statuses = sessions.filter_map(|it| self.client(it.client)?.status(it.handle));
-        let mut groups = statuses.flat_map(|status| status.groups);
-        groups.any(|group| is_blocked(&group) && has_only_draining_spares(&group))
+        self.groups_held_up_by_bad_disk().iter().any(is_stuck) && self.is_bad_disk_dispensable(state)
+    }
+
+    /// Returns the groups whose holder reports that the faulty disk keeps rejecting its requests.
+    fn groups_held_up_by_bad_disk(&self) -> Vec<(VolumeId, GroupStatus)> {
+        let device = self.setup.device(self.victim());
+        let is_held_up = |group: &GroupStatus| group.members.iter().any(|it| it.device == device && it.refuses);
+        let mut held_up = Vec::new();
+        for session in self.sessions.iter().filter(|it| it.phase != SessionPhase::Over) {
+            if let Some(status) = self.client(session.client).and_then(|it| it.status(session.handle)) {
+                let id = self.volumes[session.volume].created.id;
+                held_up.extend(status.groups.into_iter().filter(is_held_up).map(|group| (id, group)));
+            }
+        }
+        held_up
+    }
+
+    /// Returns the other nodes that could take over the faulty disk's replica of `group`, including draining ones.
+    fn spares_for_bad_disk(&self, group: &GroupStatus) -> Vec<u8> {
+        let victim = self.victim();
+        let in_sync = group.members.iter().filter(|it| it.role == MemberRole::InSync);
+        let others = in_sync.filter_map(|it| self.setup.node_of(&it.device));
+        let taken = Vec::from_iter(others.filter(|node| *node != victim).map(|node| self.domain(node)));
+        let is_spare = |node: &u8| {
+            *node != victim && !self.losses.holds(Process::Node(*node)) && !taken.contains(&self.domain(*node))
+        };
+        Vec::from_iter((0..self.options.nodes).filter(is_spare))
     }
 
     /// Whether the faults have ended, and the faulty disk is flagged as having lost writes and holds no replica. The

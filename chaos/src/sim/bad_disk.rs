@@ -167,6 +167,7 @@ impl World {
             // The new disk gets no replicas while its node is draining.
             self.make_room()?;
         }
+        self.free_devices_for_replaced_disk();
         self.keep_image();
         self.later(TEND_INTERVAL, Strike::TendBadDisk);
         Ok(())

@@ -56,6 +56,19 @@ impl World {
             return Ok(());
         }
         self.run_until(ELECTION_BOUND, |world| world.has_leader())?;
+        self.free_devices_if_quorum_is_lost();
+        Ok(())
+    }
+
+    /// Applies the rule of `free_devices_for_lost_ones` to the faulty disk. Its store may fail, or refuse to open it,
+    /// at any time after everything has healed, so one look at that moment is not enough.
+    pub(super) fn free_devices_for_replaced_disk(&mut self) {
+        if self.faulting.healed_at.is_some() && self.setup.has_renewed() && self.has_leader() {
+            self.free_devices_if_quorum_is_lost();
+        }
+    }
+
+    fn free_devices_if_quorum_is_lost(&mut self) {
         let is_there = |node: &u8| !self.losses.holds(Process::Node(*node));
         let is_short = |state: &State| {
             state.groups().iter().any(|(id, group)| {
@@ -66,7 +79,6 @@ impl World {
         if self.newest_state().is_some_and(is_short) {
             self.free_all();
         }
-        Ok(())
     }
 
     /// Gives the device that is still full free space again, and waits for all I/O. Reads everything again if a write

@@ -10,7 +10,7 @@
 //! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
 //! is the only spare for a group without a quorum. If the disk's damaged index blocks a group and each spare is
 //! draining, the operator cancels the drains. If there is no spare at all, or an unreadable part of its index keeps a
-//! change of the replicas waiting, the operator replaces the disk.
+//! change of the replicas waiting or keeps it from rejoining a group without a spare, the operator replaces the disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -39,6 +39,9 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
 
 /// Interval at which the operator looks at the faulty disk.
 const TEND_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of looks at which the operator must find new read errors before it takes them as persistent. That spans
+/// several attempts to rejoin a group, so the cluster has had its chance to rebuild the replica in place.
+const FAILING_LOOKS_MIN: u32 = 10;
 /// Maximum number of earlier states of the disk that are kept for a revert.
 const IMAGES_MAX: usize = 8;
 /// The setting `rebuild-after` in seeds with corruption. A group stops waiting for a missing device after this time,
@@ -70,6 +73,8 @@ pub(super) struct BadDisk {
     images: VecDeque<MemoryDevice>,
     /// Whether a volume may have a single replica, so that no further fault may hit the disk.
     is_spared: bool,
+    /// Number of looks that have found new read errors in the store's metadata while a group waited for this disk.
+    failing_looks: u32,
     /// The time until which guests begin no operation.
     pub(super) quiet_until: Time,
     /// Whether the disk stays in use even if it has lost commits undetectably. `disk_faults` sets this, and judges the
@@ -83,6 +88,7 @@ impl BadDisk {
             rng: Rng::stream(seed, "bad-disk"),
             images: VecDeque::new(),
             is_spared: false,
+            failing_looks: 0,
             quiet_until: Time::ZERO,
             keeps_unnoticed_losses: false,
         }
@@ -153,9 +159,11 @@ impl World {
             Some(Actor::Node(actor)) => actor.status().is_some_and(|status| status.failed.is_some()),
             _ => false,
         };
+        self.count_failing_look();
         if (has_failed && self.may_be_unusable(node))
             || self.is_bad_disk_useless()
             || self.is_bad_disk_needed_as_spare()
+            || self.is_bad_disk_unable_to_rejoin()
         {
             self.restart_with_new_disk();
         }
@@ -267,6 +275,45 @@ impl World {
         state.groups().iter().any(|(id, group)| lacks_spare(id, group)) && self.is_bad_disk_dispensable(state)
     }
 
+    /// Counts this look if the store has failed to read its metadata since the last one, while a group waits for the
+    /// faulty disk after everything has healed. Starts over when no group waits.
+    fn count_failing_look(&mut self) {
+        let node = usize::from(self.victim());
+        let has_failed = std::mem::take(&mut self.disks[node].has_failed_store_read);
+        if self.faulting.healed_at.is_some() && self.is_bad_disk_awaited_without_spare() {
+            self.bad_disk.failing_looks += u32::from(has_failed);
+        } else {
+            self.bad_disk.failing_looks = 0;
+        }
+    }
+
+    /// Whether a group lacks a replica that is assigned to the faulty disk, and no other node could hold it.
+    fn is_bad_disk_awaited_without_spare(&self) -> bool {
+        let victim = self.victim();
+        let device = self.setup.device(victim);
+        let Some(state) = self.newest_state() else { return false };
+        state.groups().iter().any(|(id, group)| {
+            let present = self.present_members(group);
+            let is_taken = |node: u8| present.iter().any(|it| self.domain(*it) == self.domain(node));
+            let is_spare = |node: u8| node != victim && self.may_hold(state, node) && !is_taken(node);
+            (group.joining.contains(&device) || group.stale.contains(&device))
+                && present.len() < usize::from(state.volumes()[&id.volume].replicas)
+                && !(0..self.options.nodes).any(is_spare)
+        })
+    }
+
+    /// Whether a bad sector in its index keeps the faulty disk from rejoining a group without a spare, and the disk can
+    /// be replaced. The store takes a read error as transient, so it neither lists that replica nor starts it anew. The
+    /// guide promises a rebuild only "if there is a spare device". In production the weekly scrub raises
+    /// `device-damaged`, whose advice applies: "If damage persists or recurs, replace the disk". A seed may have no
+    /// scrub, so the operator goes by the disk's read errors.
+    fn is_bad_disk_unable_to_rejoin(&self) -> bool {
+        self.bad_disk.failing_looks >= FAILING_LOOKS_MIN
+            && self
+                .newest_state()
+                .is_some_and(|state| self.is_bad_disk_dispensable(state))
+    }
+
     /// Returns the nodes of the in-sync members of `group` that are not lost.
     fn present_members(&self, group: &Group) -> Vec<u8> {
         let nodes = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
@@ -329,6 +376,7 @@ impl World {
         let disk = &mut self.disks[usize::from(node)];
         disk.forget_faults();
         self.setup.renew(node, true, disk);
+        self.bad_disk.failing_looks = 0;
         self.bad_disk.images.clear();
     }
 

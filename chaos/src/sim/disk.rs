@@ -87,6 +87,8 @@ pub struct Disk {
     pub reverted_at: Option<Time>,
     /// Whether a fault has ever made reads of the disk fail.
     pub had_read_errors: bool,
+    /// Whether a read of one block of the store's metadata has met a bad sector since the operator last looked.
+    pub has_failed_store_read: bool,
     /// The blocks of guests that faults have damaged or lost.
     pub harmed: Vec<Content>,
     /// The last commit that the store on this disk believes to be durable.
@@ -129,6 +131,7 @@ impl Disk {
             is_unusable: false,
             reverted_at: None,
             had_read_errors: false,
+            has_failed_store_read: false,
             harmed: Vec::new(),
             durable_commit: CommitSeq(0),
             hurt: false,
@@ -205,6 +208,7 @@ impl Disk {
         let places = (at.0..at.0 + u64::from(blocks)).map(DeviceBlock);
         let is_of_store = content_of(self.device.peek(at)).is_none();
         let done = if places.clone().any(|place| self.bad_blocks.contains(&place)) {
+            self.has_failed_store_read |= blocks == 1 && is_of_store && !self.container_places.contains(&at);
             self.device.complete_with(token, Fault::default(), &mut self.prng)
         } else if let Some((from, _)) = self.misdirected_read.take_if(|(_, of_store)| *of_store == is_of_store) {
             let end = self.device.geometry().blocks;

@@ -272,12 +272,13 @@ fn has_equal_replicas(group: &GroupStatus) -> bool {
 }
 
 /// Returns whether a group is healthy: it has at least `replicas` in-sync replicas with identical, undamaged content,
-/// and no new replica is still being copied.
+/// none of them keeps rejecting requests, and no new replica is still being copied.
 fn is_healthy(group: &GroupStatus, replicas: usize) -> bool {
     let is_sound = |member: &MemberStatus| {
         let equal = member.complete && member.joined && member.damaged_blocks == 0;
         match member.role {
-            MemberRole::InSync => equal,
+            // Only the leader can replace a refusing member, and it learns of one from frequent, full reports.
+            MemberRole::InSync => equal && !member.refuses,
             MemberRole::Joining => false,
             MemberRole::Stale => true,
         }
@@ -288,4 +289,50 @@ fn is_healthy(group: &GroupStatus, replicas: usize) -> bool {
         && !group.moving
         && in_sync(group).count() >= replicas
         && group.members.iter().all(is_sound)
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, GroupIndex, Incarnation, Version};
+
+    use super::{GroupPhase, GroupStatus, MemberRole, MemberStatus, is_healthy};
+
+    #[test]
+    fn group_with_a_refusing_member_is_not_healthy() {
+        let member = |number, refuses| MemberStatus {
+            device: DeviceId {
+                uuid: DeviceUuid([number; 16]),
+                incarnation: Incarnation(1),
+            },
+            role: MemberRole::InSync,
+            connected: true,
+            joined: true,
+            complete: true,
+            lacking_blocks: 0,
+            copied_blocks: 0,
+            comparing: false,
+            refuses,
+            damaged_blocks: 0,
+            outstanding: 0,
+        };
+        let group = |refuses| GroupStatus {
+            group: GroupIndex(0),
+            phase: GroupPhase::Serving,
+            members: vec![member(1, false), member(2, refuses)],
+            writes: 0,
+            reads: 0,
+            queued: 0,
+            compared_chunks: None,
+            written_back_blocks: 0,
+            stable: Version::ZERO,
+            epoch: Epoch(1),
+            changing: false,
+            moving: false,
+            damage_found: 0,
+            damage_repaired: 0,
+            wait: None,
+        };
+        assert!(is_healthy(&group(false), 2));
+        assert!(!is_healthy(&group(true), 2));
+    }
 }

@@ -39,8 +39,8 @@ pub struct Progress {
     /// Whether the attached client is still comparing this replica's contents with the other replicas to find the
     /// blocks that it lacks.
     pub comparing: bool,
-    /// Whether the group serves no I/O because this in-sync replica keeps rejecting the attached client's requests to
-    /// compare its contents with the other replicas.
+    /// Whether this in-sync replica keeps rejecting the attached client's requests, and the client can't eject it. The
+    /// group may be serving I/O all the same.
     pub refuses: bool,
     /// Whether the member is outside the in-sync set, that is, joining or stale.
     pub is_outside: bool,
@@ -196,10 +196,11 @@ pub struct Observations {
     pub(super) contests: Contests,
     pub(super) removal_counts: BTreeMap<DeviceId, u64>,
     pub(super) attachments: BTreeMap<VolumeId, Attachment>,
-    /// Volumes whose latest report shows a member that lacks data or is unreachable, or a pending comparison.
+    /// Volumes whose latest report shows a member that lacks data, is unreachable or keeps rejecting requests, or a
+    /// pending comparison.
     pub(super) with_trouble: BTreeSet<VolumeId>,
-    /// Volumes whose latest report shows an in-sync replica that blocks I/O by rejecting the attached client's requests
-    /// to compare its contents with the other replicas. A subset of `with_trouble`.
+    /// Volumes whose latest report shows an in-sync replica that keeps rejecting the attached client's requests, and
+    /// that the client can't eject. A subset of `with_trouble`.
     with_refusal: BTreeSet<VolumeId>,
     /// The groups that wait for a device which may have the only good copy of some data.
     pub(super) waits: BTreeMap<GroupId, super::replica_waits::ReportedWait>,
@@ -361,11 +362,13 @@ impl Observations {
         }
         let mut members = report.groups.values().flat_map(|group| group.members.values());
         let refuses = members.clone().any(|member| member.refuses);
-        let has_trouble = members
-            .any(|member| !member.connected || !member.complete || member.comparing || member.lacking_blocks > 0)
+        // A member that has lost part of its index may lack no write, so its refusal can be the only sign of trouble.
+        let has_trouble = refuses
+            || members
+                .any(|member| !member.connected || !member.complete || member.comparing || member.lacking_blocks > 0)
             || report.groups.values().any(GroupReport::is_comparing);
         self.with_trouble.extend(has_trouble.then_some(volume));
-        self.with_refusal.extend((has_trouble && refuses).then_some(volume));
+        self.with_refusal.extend(refuses.then_some(volume));
         let moved = match &before {
             Some(before) if before.report.groups == report.groups => before.progress_at,
             _ => now,
@@ -470,8 +473,8 @@ impl Observations {
                 .is_some_and(|volume| !volume.replicas_equal)
     }
 
-    /// Returns the in-sync replicas that, according to recent client reports, block their group's I/O by rejecting the
-    /// client's requests to compare their contents with the other replicas.
+    /// Returns the in-sync replicas that, according to recent client reports, keep rejecting the client's requests,
+    /// and that the client can't eject.
     pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.last_seen) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();

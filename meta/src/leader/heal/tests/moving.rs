@@ -480,6 +480,27 @@ fn replica_needed_for_quorum_is_moved_only_while_reported_as_refusing_writes() {
 }
 
 #[test]
+fn refusing_replica_is_moved_even_if_it_is_complete_and_its_group_is_served() {
+    let mut story = held_pair();
+    let progress = |refuses| Progress {
+        connected: true,
+        complete: true,
+        refuses,
+        ..Progress::default()
+    };
+    let group = GroupReport {
+        compared_percent: 100,
+        epoch: story.group().epoch,
+        phase: GroupPhase::Serving,
+        members: [(device(1), progress(false)), (device(2), progress(true))].into(),
+    };
+    story.hear(None, group);
+    story.pass(5);
+    let moving = story.group().moving.map(|moving| (moving.from, moving.to));
+    assert_eq!(moving, Some((device(2), device(3))));
+}
+
+#[test]
 fn refusing_replica_without_spare_is_reported() {
     let mut story = held_pair();
     (3..=NODES).for_each(|node| story.dies(node));

@@ -88,6 +88,8 @@ pub(crate) struct AvailabilityMap {
     may_repair: BTreeSet<(GroupId, DeviceId)>,
     /// Replicas on devices that are up, but that a failing network path has made useless for too long (rule NP2).
     pub(super) unreachable: BTreeSet<(GroupId, DeviceId)>,
+    /// Stale members on devices that are up, but that have been failing to rejoin for too long.
+    unable_to_rejoin: BTreeSet<(GroupId, DeviceId)>,
 }
 
 impl AvailabilityMap {
@@ -111,6 +113,7 @@ impl AvailabilityMap {
             unhealthy: all.filter(|(_, standing)| *standing != Availability::Up).collect(),
             refusing: view.refusing(now),
             unreachable: view.paths.overdue.clone(),
+            unable_to_rejoin: view.rejoins.overdue.clone(),
             may_repair: uncompared_late_replicas(view),
         }
     }
@@ -168,6 +171,8 @@ pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &Heal
     standings.visited = view.next_groups(state, &standings, now);
     view.note_absent_replicas(state, &standings, &standings.visited, now);
     standings.may_repair = uncompared_late_replicas(view);
+    view.review_rejoins(state, &standings.visited, now);
+    standings.unable_to_rejoin.clone_from(&view.rejoins.overdue);
     assign(state, view, &standings, now);
     let mut commands: Vec<Command> = Vec::new();
     let notes = absence_updates(state, view, now);
@@ -218,6 +223,7 @@ fn needed_change(
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
             || standings.is_unreachable(id, device)
+            || standings.unable_to_rejoin.contains(&(id, *device))
             || ((state.is_draining(device) || is_full(state, standings, device))
                 && !standings.may_repair.contains(&(id, *device)))
             || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
@@ -498,6 +504,9 @@ pub(super) fn loss_reason(
                 "a locked snapshot needs the volume, and the device's node is not admitted".to_string()
             }
             false if is_full(state, standings, device) => "the device is full".to_string(),
+            false if standings.unable_to_rejoin.contains(&(id, *device)) => {
+                "the device is up, but its replica keeps failing to resync".to_string()
+            }
             false => "the group already has all its replicas on other devices".to_string(),
         };
     }

@@ -482,6 +482,15 @@ impl<'a> Explainer<'a> {
                  `rebuild-after` the replica is rebuilt on a reachable device, unless its client is cut off",
             )
             .advise("Repair the network path that `cairn status` names"),
+            _ if self.observations.fails_to_rejoin(id, device) => diagnosis(
+                "resync-failing",
+                "the replica's device is up, but the replica keeps failing to resync. After `rebuild-after` it is \
+                 rebuilt on a spare device if there is one, unless it may have data that the other replicas lack",
+            )
+            .advise(format!(
+                "Check {} for disk errors, and replace the disk if they persist",
+                state.describe_device(device)
+            )),
             (RepairState::Comparing | RepairState::Copying, _) => {
                 diagnosis("copying", self.describe_progress(id, repair))
             }

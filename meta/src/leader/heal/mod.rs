@@ -18,6 +18,7 @@ mod marks;
 mod moves;
 pub mod observations;
 pub(crate) mod paths;
+mod rejoins;
 pub(crate) mod replica_waits;
 mod stalls;
 #[cfg(test)]

@@ -237,6 +237,7 @@ pub struct Observations {
     pub(super) marks: super::marks::MarkQueries,
     pub(crate) balancing: Balancer,
     pub(crate) paths: super::paths::Paths,
+    pub(super) rejoins: super::rejoins::Rejoins,
     /// Space used by each replica, as reported by the nodes.
     pub usage: Usage,
     /// A deliberately injected ("planted") bug, used to check that the tests detect it.

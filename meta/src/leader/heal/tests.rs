@@ -8,6 +8,7 @@ mod nodes;
 mod obsolete;
 mod placeholders;
 mod quiet;
+mod rejoins;
 mod unequal_replicas;
 
 use std::time::Duration;

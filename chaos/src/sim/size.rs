@@ -24,8 +24,15 @@ const ROUNDS: u32 = 3;
 /// Maximum number of writes in flight.
 const DEPTH: usize = 8;
 
-/// Maximum number of frames in the whole cluster between an attach and its first response.
+/// Maximum number of frames in the whole cluster between an attach and its first response, apart from those of the
+/// copies that [`FIRST_ANSWER_COPIES_MAX`] allows.
 const FIRST_ANSWER_FRAMES_MAX: u64 = 200;
+/// Number of copies that may precede the first response without counting as frames. Guests wait for a short comparison
+/// of replicas (rule 69), and even a member that was never away may lack some writes. Here a comparison is short only
+/// as far as the devices' lists of 64 changes reach: beyond that, it must walk the index.
+const FIRST_ANSWER_COPIES_MAX: u64 = 64;
+/// Number of frames that one copy takes: a read, a write, and their responses.
+const FRAMES_PER_COPY: u64 = 4;
 /// Maximum number of reads of one device between an attach and its first response. The comparison of replicas runs at
 /// the same time, and its first listing of blocks alone may take 256 reads.
 const FIRST_ANSWER_READS_MAX: u64 = 300;
@@ -173,7 +180,7 @@ impl World {
     /// Attaches the volume after `fault` with a write and a read. Checks that their responses take no more than a
     /// bounded number of frames and disk reads.
     fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Violation> {
-        let frames = self.net.counts.frames;
+        let before = self.net.counts;
         let reads = self.disks.iter().map(|disk| disk.reads);
         let reads: Vec<u64> = reads.collect();
         if fault == Fault::AllSlow {
@@ -193,11 +200,14 @@ impl World {
             self.unstick(node, tokens);
         }
         self.finish(session)?;
-        let frames = self.net.counts.frames - frames;
+        let frames = self.net.counts.frames - before.frames;
+        let copies = self.net.counts.copies - before.copies;
+        let frames_max = FIRST_ANSWER_FRAMES_MAX + FRAMES_PER_COPY * copies.min(FIRST_ANSWER_COPIES_MAX);
         let reads = self.disks.iter().zip(reads).map(|(disk, before)| disk.reads - before);
         let reads = reads.max().unwrap_or_default();
-        if frames > FIRST_ANSWER_FRAMES_MAX || reads > FIRST_ANSWER_READS_MAX {
-            let words = format!("after {fault:?} it took {frames} frames, and {reads} reads of one device");
+        if frames > frames_max || reads > FIRST_ANSWER_READS_MAX {
+            let words =
+                format!("after {fault:?} it took {frames} frames, {copies} copies, and {reads} reads of one device");
             return Err(self.broken(FIRST_IO, words));
         }
         if fault == Fault::AllSlow {

@@ -581,9 +581,7 @@ impl State {
                 && self.is_device_admitted(device)
                 && self.lacks_admitted_replicas(id.volume, group)
         };
-        // A lowering that was cancelled half-way needs its former replicas again (rule RC7).
-        let wanted = volume.former_redundancy().lower_bound(volume.target_redundancy());
-        let has_all = group.in_sync.len() >= usize::from(volume.replicas.max(wanted.replicas));
+        let has_all = !volume.keeps_old_replicas(group);
         !is_named && group.epoch > last && has_all && !is_needed_for_lock()
     }
 

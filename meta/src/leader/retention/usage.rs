@@ -206,7 +206,7 @@ impl Usage {
                 let is_wanted = [&group.in_sync, &group.joining, &group.rebuilding]
                     .iter()
                     .any(|it| it.contains(device));
-                !is_wanted && group.in_sync.len() >= state.volumes()[&id.volume].replicas.into()
+                !is_wanted && !state.volumes()[&id.volume].keeps_old_replicas(group)
             })
         };
         let left = self
@@ -352,7 +352,7 @@ impl Usage {
 fn is_kept(state: &State, id: GroupId, device: &DeviceId) -> bool {
     state.groups().get(&id).is_some_and(|group| {
         group.listed_devices().all(|listed| listed != device)
-            && group.in_sync.len() < state.volumes()[&id.volume].replicas.into()
+            && state.volumes()[&id.volume].keeps_old_replicas(group)
             && state.devices().contains_key(device)
     })
 }

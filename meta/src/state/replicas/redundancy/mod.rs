@@ -152,6 +152,13 @@ impl Volume {
         self.replica_change.map_or(self.redundancy(), |change| change.former)
     }
 
+    /// Whether `group` has so few members in sync that its former members must keep their replicas.
+    pub(crate) fn keeps_old_replicas(&self, group: &Group) -> bool {
+        // A lowering that was cancelled half-way needs its former replicas again (rule RC7).
+        let wanted = self.former_redundancy().lower_bound(self.target_redundancy());
+        group.in_sync.len() < usize::from(self.replicas.max(wanted.replicas))
+    }
+
     /// Returns the revision that has requested a verification of the replicas, while a change waits for it.
     pub fn verification(&self) -> Option<Revision> {
         self.replica_change?.verification

@@ -514,6 +514,36 @@ fn snapshot_lock_keeps_a_replica_that_was_removed_but_not_yet_deleted() {
     assert!(!fixture.0.may_drop_replica(id, &device(3), last));
 }
 
+#[test]
+fn replica_that_is_kept_for_a_cancelled_lowering_counts_as_room_for_its_group() {
+    let mut fixture = attached(3);
+    fixture.apply(set(1)).unwrap();
+    verify(&mut fixture);
+    confirm(&mut fixture);
+    configure(&mut fixture, &[device(1), device(2)], &[]);
+    let id = GroupId {
+        volume: V,
+        index: Default::default(),
+    };
+    let removal = ReplaceMember {
+        volume: V,
+        index: id.index,
+        epoch: group(&fixture).epoch,
+        lost: device(3),
+        spare: None,
+        cause: String::new(),
+    };
+    fixture.apply(removal).unwrap();
+    let mut usage = Observations::default().usage;
+    usage.record_leaving(device(3), id, GIB);
+    assert!(usage.kept_replicas(&fixture.0, id).is_empty());
+    assert_eq!(usage.leftover_bytes(&fixture.0, &device(3)), GIB);
+
+    fixture.apply(set(3)).unwrap();
+    assert_eq!(usage.kept_replicas(&fixture.0, id).get(&device(3)), Some(&GIB));
+    assert_eq!(usage.leftover_bytes(&fixture.0, &device(3)), 0);
+}
+
 /// Recovers the metadata from `backup` and from devices that have the descriptor of `described`.
 fn recover(planted: Planted, backup: &State, described: &Fixture, second: u64) -> Fixture {
     let mut new = recovered(backup, second);

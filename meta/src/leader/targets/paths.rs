@@ -70,7 +70,7 @@ impl ClusterView<'_> {
         }
         let message = format!(
             "remote hosts from before the metadata recovery may still use volume `{0}`: try again when its client has \
-             reported, or run `cairn volume evict {0}` first",
+             reported. Only if that client is gone, run `cairn volume evict {0}` first: that also stops a running guest",
             volume.name
         );
         Err(Refusal::new(Code::Busy, message))

@@ -81,12 +81,32 @@ impl World {
             .any(|group| self.history.line_of(id).contains(&group.volume))
     }
 
+    /// Waits until no group needs a replaced disk for its write quorum. Such a group takes no writes, and therefore no
+    /// snapshot, until the leader has given up on that disk.
+    fn await_write_quorums(&mut self) -> Result<(), Violation> {
+        let have_quorums = |world: &mut World| {
+            world.newest_state().is_some_and(|state| {
+                state.groups().iter().all(|(id, group)| {
+                    let present = group.in_sync.iter().filter_map(|it| world.setup.node_of(it)).count();
+                    let volume = state.volumes().get(&id.volume);
+                    present == group.in_sync.len() || volume.is_none_or(|it| present >= usize::from(it.write_quorum))
+                })
+            })
+        };
+        let delay = self.replacement_delay();
+        if delay.is_zero() || self.run_until(END_BOUND + delay, have_quorums)? {
+            return Ok(());
+        }
+        Err(self.broken(ALL_ENDS, "a group still needs a disk that was replaced".to_string()))
+    }
+
     /// In some seeds, checks that a snapshot of all volumes succeeds, whether they are held, released or abandoned.
     pub(in crate::sim) fn take_last_snapshot(&mut self) -> Result<(), Violation> {
         let may_be_refused = self.options.loss || self.faulting.counts.contains_key(FaultKind::Full.name());
         if !self.options.snapshots || may_be_refused || self.users.rng.permille(600) {
             return Ok(());
         }
+        self.await_write_quorums()?;
         let id = self.users.next_id();
         self.take(self.volumes.iter().map(|volume| volume.created.id).collect())?;
         self.await_users()?;

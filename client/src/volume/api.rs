@@ -128,9 +128,9 @@ pub enum VolumeError {
     /// The devices that store this part of the volume are full.
     #[error("the devices that hold this part of the volume are full: add devices")]
     NoSpace,
-    /// This client has lost its write access, because the metadata servers have since granted the volume again. All
-    /// further operations fail with this error.
-    #[error("another client has taken over the volume: see `cairn events` to find out which")]
+    /// This client has lost its write access, because an operator has evicted it, or the metadata servers have since
+    /// granted the volume again. All further operations fail with this error.
+    #[error("this client was evicted, or another has taken over the volume: see `cairn events`")]
     Fenced,
     /// Another VM or tool now owns the disk, for the given reason (`lost-disk`).
     #[error("this guest is fenced from the volume: {0}; stop or restart the guest")]

@@ -60,8 +60,13 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access, waits: &[GuestWa
     problems.extend(waiting(cluster, waits, &mut notices));
     problems.extend(missing_writes(cluster, access, &mut notices));
     problems.extend(exports_down(cluster, access, &mut notices));
-    let late_writes = super::volumes::with_late_writes(cluster, access);
-    for (id, problem) in super::targets::check(cluster, access).into_iter().chain(late_writes) {
+    for (id, problem) in super::volumes::with_late_writes(cluster, access) {
+        match cluster.state.may_be_forged_loss(id) {
+            true => notices.add(&cluster.state.volumes()[&id].tenant, || problem.message),
+            false => problems.push(problem),
+        }
+    }
+    for (id, problem) in super::targets::check(cluster, access) {
         match &cluster.state.volumes()[&id].tenant {
             tenant if cluster.state.runs_own_exports(tenant) => notices.add(tenant, || problem.message),
             _ => problems.push(problem),
@@ -158,13 +163,8 @@ fn missing_writes<'a>(cluster: &ClusterView<'a>, access: &Access, notices: &mut 
     );
     volumes.dedup();
     volumes.retain(|id| cluster.may_access(access, Rpc::GetVolume, *id));
-    // A tenant's client can forge the wait, and also the marks on its replicas from which a repair worker would infer
-    // it. So the leader must know of the loss itself.
-    let is_confirmed = |id: &VolumeId| {
-        let mut devices = state.groups_of(*id).flat_map(|(_, group)| group.listed_devices());
-        !state.runs_own_exports(&state.volumes()[id].tenant) || devices.any(|it| state.devices()[it].lost_writes)
-    };
-    let (critical, others): (Vec<VolumeId>, Vec<VolumeId>) = volumes.into_iter().partition(is_confirmed);
+    let (others, critical): (Vec<VolumeId>, Vec<VolumeId>) =
+        volumes.into_iter().partition(|id| state.may_be_forged_loss(*id));
     let describe = |id: VolumeId| {
         let mut waits = replica_waits::of_volume(cluster, id);
         waits.retain(|wait| wait.needs_operator);

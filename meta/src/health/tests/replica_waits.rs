@@ -534,6 +534,37 @@ fn tenant_wait_reports_raise_no_critical_problem_and_cannot_time_out_early() {
 }
 
 #[test]
+fn kept_replica_of_a_tenant_is_critical_only_once_a_device_has_confirmed_a_loss() {
+    let (mut rig, tenant) = with_tenant();
+    rig.apply_as(&tenant, attach("acme/v", 1, false));
+    let join = ConfigureGroups {
+        volume: VolumeRef::Id(V),
+        generation: rig.state().volumes()[&V].generation,
+        changes: vec![GroupChange {
+            index: GROUP.index,
+            epoch: rig.state().groups()[&GROUP].epoch,
+            in_sync: vec![device(2), device(3)],
+            joining: vec![device(1)],
+            cause: String::new(),
+        }],
+    };
+    rig.apply_as(&tenant, join);
+    keep_waiting(&mut rig, &tenant, &wait(WaitCause::NewerReplica), 2);
+    let refusal = |rig: &Rig| {
+        let result = rig.state().check_has_no_late_writes(|it| *it == device(1));
+        result.unwrap_err().message
+    };
+    let origin = "Only an export of tenant `acme` has reported this";
+    assert!(refusal(&rig).contains(origin), "{}", refusal(&rig));
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
+    assert_eq!(problems(&mut rig, ProblemCode::TenantGuests).len(), 1);
+
+    rig.register(2, true);
+    assert!(!refusal(&rig).contains(origin), "{}", refusal(&rig));
+    assert_eq!(problems(&mut rig, ProblemCode::WritesMissing).len(), 1);
+}
+
+#[test]
 fn wait_report_is_refused_if_malformed_and_ignored_if_not_from_the_holder() {
     let (mut rig, holder) = with_holder();
     let good = internal::GroupWait::from(&wait(WaitCause::NewerReplica));

@@ -161,6 +161,15 @@ impl State {
         self.late_writes.kept.contains_key(&(id, *device))
     }
 
+    /// Whether a reported loss of writes in `volume`, which must exist, rests only on the word of its tenant (rule E3).
+    ///
+    /// The nodes can't settle that: a holder that writes to one replica alone, with a false watermark, leaves the same
+    /// contents on the devices as a real loss.
+    pub(crate) fn may_be_forged_loss(&self, volume: VolumeId) -> bool {
+        let mut devices = self.groups_of(volume).flat_map(|(_, group)| group.listed_devices());
+        self.runs_own_exports(&self.volumes[&volume].tenant) && !devices.any(|it| self.devices[it].lost_writes)
+    }
+
     /// Checks that none of the devices that `goes` selects has a replica that waits for an operator's decision.
     pub(crate) fn check_has_no_late_writes(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         let failed = self.late_writes.checks.iter().filter(|(_, it)| !it.error.is_empty());
@@ -176,9 +185,16 @@ impl State {
             0 => String::new(),
             others => format!(". Other volumes that need the same: {others}. `cairn status` names them"),
         };
+        let origin = match self.may_be_forged_loss(*id) {
+            true => format!(
+                ". Only an export of tenant `{}` has reported this, and no device has confirmed a loss",
+                self.volumes[id].tenant
+            ),
+            false => String::new(),
+        };
         let message = format!(
             "{on} may have the only copy of writes to volume `{name}`: copy that disk if you need them, then run \
-             {}{more}",
+             {}{origin}{more}",
             self.accept_loss_command(*id)
         );
         Err(Refusal::new(Code::HoldsReplicas, message))

@@ -179,7 +179,7 @@ impl World {
             }
             Strike::Restart(process) => self.start(process)?,
             Strike::TendBadDisk => self.tend_bad_disk()?,
-            Strike::Outage(step) => self.continue_outage(step),
+            Strike::Outage(step) => self.continue_outage(step)?,
             Strike::Power(process) => {
                 self.kill(process, true);
                 let span = self.span();
@@ -239,7 +239,7 @@ impl World {
     /// Draws one of the seed's faults, and injects it unless faults are paused.
     pub(super) fn inject_any(&mut self) -> Result<(), Violation> {
         let kind = FaultKind::ALL[self.faulting.rng.weighted(&self.faulting.weights)];
-        if self.must_wait(kind) || self.recoveries.is_calm {
+        if self.must_wait(kind) || self.recoveries.is_calm || self.outages.is_degraded_pending {
             return Ok(());
         }
         self.inject(kind)

@@ -15,16 +15,29 @@ use super::options::Options;
 use super::process::Process;
 use super::swarm::{Feature, Scenario};
 use super::world::World;
-use crate::checker::history::OpKind;
+use crate::checker::history::{OpKind, Violation};
 
 /// Maximum time that a host takes to boot once its power is back.
 const BOOT_MAX: Duration = Duration::from_millis(500);
 /// Number of a volume's latest writes that its guest reads back after the power cut.
 const BOOT_READS: usize = 4;
 
-/// The steps of an outage after its beginning.
+/// Share of the seeds with outages and corrupted data that begin with a *degraded outage*, in permille: one member lags
+/// until it is ejected, the other two confirm the last writes, the faulty disk corrupts these, and the healthy member
+/// returns late (rule FD7). Among random faults that sequence is too rare.
+const DEGRADED_PERMILLE: u32 = 500;
+/// Time after the start of the workload at which a degraded outage begins.
+const DEGRADED_START: Duration = Duration::from_millis(200);
+/// Time that a degraded outage allows for an ejection to commit, and for an idle device to confirm its last batch.
+const SETTLE_TIME: Duration = Duration::from_millis(750);
+/// Number of bits that a degraded outage flips, each in one of as many blocks that were written last.
+const DEGRADED_FLIPS: usize = 8;
+
+/// The steps of an outage.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
+    /// The degraded outage of the seed begins.
+    BeginDegraded,
     /// The node of the faulty disk restarts, so that the metadata servers record its commit count.
     Register,
     /// Each guest submits a write and fills its queue, so that I/O is in flight at the power cut.
@@ -38,6 +51,8 @@ pub(super) enum Step {
 /// The state of the outages of one seed.
 pub(super) struct Outages {
     rng: Rng,
+    /// Whether the degraded outage has yet to cut the power. Random faults wait until then.
+    pub(super) is_degraded_pending: bool,
     /// The nodes that were frozen so that they lag at the coming power cut. Empty if no outage is in progress.
     lagging: Vec<u8>,
     /// For each volume, the operations that its guests must submit before they return to their random workload.
@@ -48,6 +63,7 @@ impl Outages {
     pub(super) fn new(seed: u64) -> Outages {
         Outages {
             rng: Rng::stream(seed, "outages"),
+            is_degraded_pending: false,
             lagging: Vec::new(),
             scripted: BTreeMap::new(),
         }
@@ -70,19 +86,32 @@ impl Options {
 }
 
 impl World {
+    /// Schedules the degraded outage, if the seed has one.
+    pub(super) fn begin_outages(&mut self) {
+        let is_possible = self.options.draw.has(Feature::Outages) && self.options.draw.has(Feature::CorruptData);
+        if is_possible && Rng::stream(self.options.seed, "degraded-outage").permille(DEGRADED_PERMILLE) {
+            self.outages.is_degraded_pending = true;
+            self.later(DEGRADED_START, Strike::Outage(Step::BeginDegraded));
+        }
+    }
+
     /// Freezes one or two nodes, and schedules the power cut.
     pub(super) fn begin_outage(&mut self) {
         if !self.outages.lagging.is_empty() {
             return;
         }
         let mut others = self.sound_nodes();
+        let is_degraded = self.outages.is_degraded_pending;
         let rng = &mut self.outages.rng;
         // With two nodes frozen, a write may reach only the faulty disk.
-        let count = others.len().min(*rng.pick(&[1, 1, 2]));
+        let count = others.len().min(if is_degraded { 1 } else { *rng.pick(&[1, 1, 2]) });
         self.outages.lagging = (0..count)
             .map(|_| others.swap_remove(rng.index(others.len())))
             .collect();
-        let lead = Duration::from_millis(*rng.pick(&[30, 300, 2000, 6000]));
+        let lead = match is_degraded {
+            true => self.setup.eject_after() + SETTLE_TIME * 2,
+            false => Duration::from_millis(*rng.pick(&[30, 300, 2000, 6000])),
+        };
         for node in self.outages.lagging.clone() {
             self.note(format_args!("node-{node} is frozen until the power fails"));
             if let Some(slot) = self.slots.get_mut(&Process::Node(node)) {
@@ -96,8 +125,9 @@ impl World {
         self.later(lead, Strike::Outage(Step::Burst));
     }
 
-    pub(super) fn continue_outage(&mut self, step: Step) {
+    pub(super) fn continue_outage(&mut self, step: Step) -> Result<(), Violation> {
         match step {
+            Step::BeginDegraded => self.inject(FaultKind::Outage)?,
             Step::Register => {
                 let process = Process::Node(self.victim());
                 self.kill(process, false);
@@ -120,7 +150,10 @@ impl World {
                 // treats damage to that batch as corruption and not as a torn write (rule FD6).
                 let idle = Duration::from_millis(*self.outages.rng.pick(&[0, 0, 250]));
                 let mut pause = idle + self.outages.rng.span(write / 2, write * 4);
-                if self.outages.rng.permille(400) {
+                if self.outages.is_degraded_pending {
+                    pause = SETTLE_TIME + write * 8;
+                    self.later(Duration::ZERO, Strike::Outage(Step::Drain(pause)));
+                } else if self.outages.rng.permille(400) {
                     pause = self.outages.rng.span(write * 2, write * 8);
                     self.later(Duration::ZERO, Strike::Outage(Step::Drain(pause)));
                 }
@@ -129,6 +162,7 @@ impl World {
             Step::Drain(span) => self.bad_disk.quiet_until = self.bad_disk.quiet_until.max(self.now() + span),
             Step::Cut => self.cut_power(),
         }
+        Ok(())
     }
 
     fn cut_power(&mut self) {
@@ -186,7 +220,9 @@ impl World {
         let corrupts = has(Feature::CorruptData)
             || has(Feature::CorruptStore)
             || self.options.draw.scenario == Scenario::Corruption;
-        if has(Feature::RevertedDisk) && (!corrupts || self.outages.rng.permille(500)) {
+        if std::mem::take(&mut self.outages.is_degraded_pending) {
+            (0..DEGRADED_FLIPS).for_each(|_| self.corrupt_disk(FaultKind::BitRot, DEGRADED_FLIPS));
+        } else if has(Feature::RevertedDisk) && (!corrupts || self.outages.rng.permille(500)) {
             self.revert_disk();
         } else if corrupts {
             for _ in 0..self.outages.rng.within(1, 3) {

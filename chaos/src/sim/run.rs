@@ -364,6 +364,7 @@ impl World {
     pub(super) fn begin_features(&mut self) -> Result<(), Violation> {
         self.begin_snapshots();
         self.begin_bad_disk();
+        self.begin_outages();
         self.begin_twin();
         self.begin_disk_growth();
         self.begin_compression()?;

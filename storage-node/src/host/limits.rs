@@ -198,6 +198,9 @@ pub const DEPTH_INTERVAL: Duration = Duration::from_millis(100);
 pub const DEPTH_STEP: usize = 8;
 /// Bytes in flight allowed per unit of queue depth.
 pub const DEPTH_BYTES_PER_REQUEST: u64 = 32 << 10;
+/// Bytes of repair copies that a hard disk may have in flight even at the lowest queue depth. They take about as long as
+/// the seek that starts their round, so a smaller round would cost a guest little less, and copy far less.
+pub const HARD_DISK_COPY_BYTES_MIN: u64 = 1 << 20;
 /// Latency of guest requests in the store (90th percentile) that always counts as good. The adaptive queue depth limit
 /// is reduced for latency only above this value.
 pub const SERVICE_TIME_GOOD: Duration = Duration::from_micros(500);

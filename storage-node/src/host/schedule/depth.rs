@@ -15,8 +15,8 @@ use cairn_proto::time::Time;
 use super::shares::Shares;
 use super::{Permit, QueueKey, Size};
 use crate::host::limits::{
-    BASELINE_KEPT, DEPTH_BYTES_PER_REQUEST, DEPTH_FOR_FLOORS, DEPTH_INTERVAL, DEPTH_STEP, GUEST_KEPT, Medium,
-    SERVICE_SAMPLES_MAX, SERVICE_TIME_GOOD,
+    BASELINE_KEPT, DEPTH_BYTES_PER_REQUEST, DEPTH_FOR_FLOORS, DEPTH_INTERVAL, DEPTH_STEP, GUEST_KEPT,
+    HARD_DISK_COPY_BYTES_MIN, Medium, SERVICE_SAMPLES_MAX, SERVICE_TIME_GOOD,
 };
 
 /// The adaptive queue depth limit, and the measurements from which it is computed.
@@ -91,10 +91,17 @@ impl DepthLimiter {
 
     /// Whether the adaptive queue depth limit allows a traffic class to submit another request. `limited` is the total
     /// size of that class's in-flight requests that count against the limit.
-    pub(super) fn has_room(&self, limited: Size) -> bool {
-        self.depth >= self.max
-            || (limited.requests < self.depth.max(self.medium.depth_min())
-                && limited.bytes < self.depth as u64 * DEPTH_BYTES_PER_REQUEST)
+    pub(super) fn has_room(&self, class: Class, limited: Size) -> bool {
+        if self.depth >= self.max {
+            return true;
+        }
+        let min = self.medium.depth_min();
+        let mut bytes_max = self.depth as u64 * DEPTH_BYTES_PER_REQUEST;
+        // The depth is below its usual minimum only while a guest misses its floor, which then has priority.
+        if class == Class::Repair && self.medium == Medium::HardDisk && self.depth >= min {
+            bytes_max = bytes_max.max(HARD_DISK_COPY_BYTES_MIN);
+        }
+        limited.requests < self.depth.max(min) && limited.bytes < bytes_max
     }
 
     pub(super) fn is_heavy(&self, volume: VolumeId) -> bool {
@@ -260,5 +267,26 @@ impl ServiceTimes {
             _ if p90 <= good => Latency::Acceptable,
             _ => Latency::High,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowest_depth_of_a_hard_disk_admits_several_copies_for_each_seek() {
+        let in_flight = Size {
+            requests: 3,
+            bytes: 768 << 10,
+            ..Size::default()
+        };
+        let mut limiter = DepthLimiter::new(Time::ZERO, Medium::HardDisk, 512);
+        limiter.depth = Medium::HardDisk.depth_min();
+        assert!(limiter.has_room(Class::Repair, in_flight));
+        assert!(!limiter.has_room(Class::Guest, in_flight));
+
+        limiter.depth = DEPTH_FOR_FLOORS;
+        assert!(!limiter.has_room(Class::Repair, in_flight), "a floor has priority");
     }
 }

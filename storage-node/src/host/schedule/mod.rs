@@ -265,7 +265,7 @@ impl<T: Job> Scheduler<T> {
         if lane.queues.is_empty() {
             return None;
         }
-        let has_room = self.depth.has_room(lane.limited);
+        let has_room = self.depth.has_room(lane.class, lane.limited);
         let is_open = match lane.class {
             Class::Guest => true,
             Class::Repair => has_room && self.repair_throttle.allows_repair(now, lane.limited),

@@ -29,6 +29,7 @@ use cairn_testkit::rng::Rng;
 use super::actors::Actor;
 use super::disk::Lie;
 use super::faulting::Strike;
+use super::guest::Plan;
 use super::nemesis::FaultKind;
 use super::options::Options;
 use super::process::Process;
@@ -436,7 +437,14 @@ impl World {
         let has = |feature| self.options.draw.has(feature);
         if has(Feature::CorruptData) && !has(Feature::CorruptStore) && !self.bad_disk.is_spared {
             self.bad_disk.quiet_until = self.now() + QUIET_SPAN;
+            let earlier = self.disks[usize::from(node)].harmed.len();
             (0..LATENT_FLIPS).for_each(|_| self.corrupt_disk(FaultKind::BitRot, RECENT_BLOCKS));
+            // The guests read these blocks when they resume, before they can overwrite the evidence of a loss.
+            for content in &self.disks[usize::from(node)].harmed[earlier..] {
+                if let Some(volume) = self.volumes.iter().position(|it| it.created.id == content.volume) {
+                    self.outages.prescribe(volume, Plan::read(content.block, 1));
+                }
+            }
         }
         self.disks[usize::from(node)].disarm();
         self.bad_disk.is_spared = true;

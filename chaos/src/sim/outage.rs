@@ -69,6 +69,11 @@ impl Outages {
         }
     }
 
+    /// Has the guest of `volume` submit `plan` before any other operation.
+    pub(super) fn prescribe(&mut self, volume: usize, plan: Plan) {
+        self.scripted.entry(volume).or_default().push(plan);
+    }
+
     /// Returns the next operation of a guest of `volume`, if an outage prescribes it.
     pub(super) fn next_operation(&mut self, volume: usize) -> Option<Plan> {
         self.scripted.get_mut(&volume)?.pop()

@@ -112,7 +112,14 @@ impl World {
         let volume = rng.index(self.volumes.len());
         let least = self.options.requested_replicas_min();
         let most = self.options.nodes.clamp(least, 5);
-        let replicas = rng.within(least.into(), most.into()) as u8;
+        let mut replicas = rng.within(least.into(), most.into()) as u8;
+        // Only a reduction to one replica can lose a block that one disk has corrupted (rule RC6), so make that common.
+        // It ends the faults of the disk, which seeds with outages need.
+        let has = |feature| self.options.draw.has(feature);
+        let has_latent_damage = has(Feature::CorruptData) && !has(Feature::CorruptStore) && !has(Feature::Outages);
+        if has_latent_damage && self.changes.highest_quorum.is_empty() && rng.permille(500) {
+            replicas = least;
+        }
         let mut target = Redundancy::majority(replicas);
         // Require all replicas for a write only in seeds that lose no devices. After a loss, such a group could not
         // continue without a spare.

@@ -447,6 +447,11 @@ impl Checker {
         }
     }
 
+    /// Records that servers which a recovery has replaced list no host any more, and so may admit any guest.
+    pub(crate) fn end_reservation(&mut self) {
+        self.reserved_since = None;
+    }
+
     /// Records that a metadata recovery has replaced the list of hosts `former` by that of a backup, or by an empty
     /// one. The hosts that are missing from it were not denied, and the content of the volume is checked as before.
     fn note_recovery(&mut self, former: Target) {

@@ -14,9 +14,9 @@ use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
-use super::actors::Input;
 use super::actors::client::ClientRequest;
 use super::actors::meta::Order;
+use super::actors::{Actor, Input};
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::{Ending, FaultOptions, Focus, Options};
@@ -303,7 +303,23 @@ impl World {
                 ),
             );
         }
+        if self.has_old_server_released_volume(process) {
+            self.initiators.hosts.checker.end_reservation();
+        }
         self.check_hosts()
+    }
+
+    /// Whether `process` is a replaced server that has completed the denial of the last host, which the operator began
+    /// before the loss. That counts only until the recovered servers serve the volume: from then on their list decides,
+    /// and the devices must refuse the grants of the old ones (rule 62).
+    fn has_old_server_released_volume(&self, process: Process) -> bool {
+        let (Process::OldMeta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
+            return false;
+        };
+        let state = meta.state();
+        let id = self.volumes.first().map(|it| it.created.id);
+        (state.incarnation(), meta.applied()) > self.initiators.watched
+            && id.is_some_and(|id| state.volumes().contains_key(&id) && state.target(id).is_none())
     }
 
     pub(super) fn initiators_turn(&mut self) -> Result<(), Violation> {

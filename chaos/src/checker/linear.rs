@@ -8,14 +8,16 @@
 //!
 //! A write without a response may take effect at any time, or never; a bound on that time (its `closes`) makes the
 //! check stricter. Since all written contents are unique, such a write that no read has observed is equivalent to one
-//! that never happened, and is omitted.
+//! that never happened, and is omitted. Zeroes are not unique, so one read of zeroes keeps all earlier zeroing writes
+//! without a response, and `n` of them could be applied in `2^n` combinations. Two reductions avoid that without
+//! changing which histories are linearizable: see `Undominated` and `Check::has_unused_twin`.
 //!
 //! The check is stricter than plain linearizability in that attachments are ordered: once an operation of a newer
 //! generation has taken effect, no write of an older generation may. However, a holder may replace its own attachment
 //! with a new one, and an operation that started under the first and completed under the second may have taken effect
 //! under either.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES};
 
@@ -117,6 +119,52 @@ struct Check<'a> {
     /// The pending operation of each slot.
     slots: Vec<Option<usize>>,
     states: BTreeSet<State>,
+}
+
+/// A set of states of which none dominates another. A state dominates one that differs from it only in having applied
+/// further optional writes, which are those without a response.
+///
+/// Dropping a dominated state is exact, also in the middle of a search. Each step from it is possible from the
+/// dominating state too, and the results are related in the same way. Nothing ever requires that an optional write has
+/// been applied. So if any order succeeds from the dropped state, it also succeeds from the one that is kept.
+struct Undominated {
+    /// The slots of the optional writes.
+    optional: u64,
+    /// The sets of applied optional writes, by the rest of the state.
+    applied: BTreeMap<State, Vec<u64>>,
+}
+
+impl Undominated {
+    fn new(optional: u64) -> Self {
+        Self {
+            optional,
+            applied: BTreeMap::new(),
+        }
+    }
+
+    /// Adds `state` and drops those that it dominates. Returns false if it is already present, or dominated.
+    fn insert(&mut self, state: State) -> bool {
+        let own = state.done & self.optional;
+        let done = state.done & !self.optional;
+        let others = self.applied.entry(State { done, ..state }).or_default();
+        if others.iter().any(|other| *other & !own == 0) {
+            return false;
+        }
+        others.retain(|other| own & !*other != 0);
+        others.push(own);
+        true
+    }
+
+    fn into_states(self) -> BTreeSet<State> {
+        let mut states = BTreeSet::new();
+        for (rest, sets) in self.applied {
+            for set in sets {
+                let done = rest.done | set;
+                states.insert(State { done, ..rest });
+            }
+        }
+        states
+    }
 }
 
 /// Checks the history of one block, which starts as zeroes. The operations may be in any order.
@@ -253,10 +301,14 @@ impl Check<'_> {
             .position(|pending| *pending == Some(index))
             .expect("called before it ends");
         let bit = 1 << slot;
-        let mut seen: BTreeSet<State> = BTreeSet::new();
-        let mut work: Vec<State> = std::mem::take(&mut self.states).into_iter().collect();
-        let mut after = BTreeSet::new();
-        while let Some(state) = work.pop() {
+        let unanswered = self.pending().filter(|(_, op)| op.answered.is_none());
+        let open = unanswered.fold(0u64, |bits, (slot, _)| bits | 1 << slot);
+        let mut seen = Undominated::new(open);
+        let mut after = Undominated::new(open);
+        let mut expanded = 0;
+        // Breadth first, so that a state tends to be found before those that it dominates.
+        let mut work: VecDeque<State> = std::mem::take(&mut self.states).into_iter().collect();
+        while let Some(state) = work.pop_front() {
             let done = state.done & bit != 0;
             if done || optional {
                 let done = state.done & !bit;
@@ -265,20 +317,21 @@ impl Check<'_> {
             if done || !seen.insert(state) {
                 continue;
             }
-            if seen.len() > STATES_MAX {
+            expanded += 1;
+            if expanded > STATES_MAX {
                 return false;
             }
             work.extend(self.steps(state));
         }
         self.slots[slot] = None;
-        self.states = self.without_dominated(after);
+        self.states = after.into_states();
         true
     }
 
     /// Returns the states that result from applying one more pending operation.
     fn steps(&self, state: State) -> impl Iterator<Item = State> + '_ {
         self.pending().filter_map(move |(slot, op)| {
-            if state.done & (1 << slot) != 0 {
+            if state.done & (1 << slot) != 0 || self.has_unused_twin(state, slot, op) {
                 return None;
             }
             let mut next = state;
@@ -301,29 +354,20 @@ impl Check<'_> {
         })
     }
 
-    /// Prunes dominated states. If two states differ only in optional writes, the one with fewer of them applied allows
-    /// everything that the other allows.
-    fn without_dominated(&self, states: BTreeSet<State>) -> BTreeSet<State> {
-        let open = self
-            .slots
-            .iter()
-            .enumerate()
-            .fold(0u64, |bits, (slot, index)| match index {
-                Some(index) if self.ops[*index].answered.is_none() => bits | 1 << slot,
-                _ => bits,
-            });
-        if open == 0 || states.len() < 2 {
-            return states;
-        }
-        let dominated = |state: &State| {
-            states.iter().any(|other| {
-                other != state
-                    && (other.content, other.newest) == (state.content, state.newest)
-                    && other.done & !open == state.done & !open
-                    && other.done & open & !state.done == 0
+    /// Whether a lower slot than that of `op` holds a twin of it that `state` has not applied. Twins have the same
+    /// effect and generations, and stay pending forever.
+    ///
+    /// Applying only the first unused twin is exact. Both have been invoked and neither ever ends, so exchanging them
+    /// in a valid order of the remaining operations gives another valid order.
+    fn has_unused_twin(&self, state: State, slot: usize, op: &BlockOp) -> bool {
+        let never_ends = |op: &BlockOp| op.answered.is_none() && op.closes.is_none();
+        never_ends(op)
+            && self.pending().any(|(lower, other)| {
+                lower < slot
+                    && state.done & (1 << lower) == 0
+                    && never_ends(other)
+                    && (other.effect, other.generation, other.since) == (op.effect, op.generation, op.since)
             })
-        };
-        states.iter().filter(|state| !dominated(state)).copied().collect()
     }
 }
 
@@ -457,6 +501,36 @@ mod tests {
         assert_eq!(violated(&open), None);
         let later = [write(1, 0, 1), read(0, 2, 3), zero(2, 4, Some(5))];
         assert_eq!(violated(&later), Some(1002));
+    }
+
+    #[test]
+    fn many_unanswered_zeroing_writes_are_decided_and_each_takes_effect_once() {
+        // Eleven writes zero the whole block and three a part of it. Then each of 300 rounds writes both halves
+        // concurrently and reads the block, and the last `zeroed` of these reads return zeroes.
+        let history = |zeroed: u32| {
+            let part = |sectors, writer| Effect::Write { sectors, writer };
+            let lost = [ALL; 11].into_iter().chain([0x06, 0x04, 0xc0]).zip(1u32..);
+            let mut ops: Vec<BlockOp> = lost
+                .map(|(sectors, number)| op(number, part(sectors, ZEROES), Instant::from(number), None))
+                .collect();
+            for round in 1..=300u32 {
+                let (low, high) = (100 * round, 100 * round + 1);
+                let at = Instant::from(low);
+                let seen = if round + zeroed > 300 {
+                    [ZEROES; SECTORS_PER_BLOCK]
+                } else {
+                    [low, low, low, low, high, high, high, high]
+                };
+                ops.extend([
+                    op(low, part(0x0f, low), at, Some(at + 2)),
+                    op(high, part(0xf0, high), at + 1, Some(at + 3)),
+                    read_mixed(seen, at + 4, at + 5),
+                ]);
+            }
+            ops
+        };
+        assert_eq!(violated(&history(11)), None);
+        assert_eq!(violated(&history(12)), Some(31_004), "none is left for the last read");
     }
 
     #[test]

@@ -554,7 +554,7 @@ fn kept_replica_of_a_tenant_is_critical_only_once_a_device_has_confirmed_a_loss(
         let result = rig.state().check_has_no_late_writes(|it| *it == device(1));
         result.unwrap_err().message
     };
-    let origin = "Only an export of tenant `acme` has reported this";
+    let origin = "it may be real, or an export of tenant `acme` may have forged it";
     assert!(refusal(&rig).contains(origin), "{}", refusal(&rig));
     assert_eq!(problems(&mut rig, ProblemCode::WritesMissing), []);
     assert_eq!(problems(&mut rig, ProblemCode::TenantGuests).len(), 1);

@@ -161,7 +161,7 @@ impl State {
         self.late_writes.kept.contains_key(&(id, *device))
     }
 
-    /// Whether a reported loss of writes in `volume`, which must exist, rests only on the word of its tenant (rule E3).
+    /// Whether a reported loss of writes in `volume`, which must exist, could have been forged by its tenant (rule E3).
     ///
     /// The nodes can't settle that: a holder that writes to one replica alone, with a false watermark, leaves the same
     /// contents on the devices as a real loss.
@@ -187,7 +187,7 @@ impl State {
         };
         let origin = match self.may_be_forged_loss(*id) {
             true => format!(
-                ". Only an export of tenant `{}` has reported this, and no device has confirmed a loss",
+                ". No device has confirmed the loss: it may be real, or an export of tenant `{}` may have forged it",
                 self.volumes[id].tenant
             ),
             false => String::new(),

@@ -200,7 +200,10 @@ impl World {
                 }
             }
             Strike::Flap { way, blocked, turns } => self.flap(way, blocked, turns),
-            Strike::Unslow(process) => self.net.slow(process, Duration::ZERO),
+            Strike::Unslow(process) => {
+                self.net.slow(process, Duration::ZERO);
+                self.net.limit_bandwidth(process, None);
+            }
             Strike::UnslowDisk(node) => self.disks[usize::from(node)].slow(false),
             Strike::Unstick(node) => {
                 let tokens = self.disks[usize::from(node)].stuck(false);
@@ -278,7 +281,13 @@ impl World {
                     .faulting
                     .rng
                     .span(Duration::from_millis(1), Duration::from_millis(300));
-                self.net.slow(process, extra);
+                // In half of the seeds the cause is a narrow link, on which a block takes about a tenth of that time.
+                match Rng::stream(self.options.seed, "narrow-links").permille(500) {
+                    true => self
+                        .net
+                        .limit_bandwidth(process, Some(40_000_000 / extra.as_millis() as u64)),
+                    false => self.net.slow(process, extra),
+                }
                 let span = self.span();
                 self.later(span, Strike::Unslow(process));
             }

@@ -8,6 +8,7 @@ pub mod actors;
 mod answers;
 mod bad_disk;
 pub mod balance;
+mod bandwidth;
 pub mod batch;
 mod beyond;
 mod calendar;

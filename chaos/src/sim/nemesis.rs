@@ -88,7 +88,7 @@ kinds! {
     Flapping = ("flapping", 3),
     /// A network partition splits the metadata servers into two sets.
     SplitMeta = ("partition-meta", 2),
-    /// Everything to and from a process is slow.
+    /// Everything to and from a process is slow, because of a delay or of limited bandwidth.
     SlowNetwork = ("delay", 3),
     /// A connection ends in the middle of a frame.
     Reset = ("reset", 5),

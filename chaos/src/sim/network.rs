@@ -3,7 +3,8 @@
 //! A connection is a byte stream between two processes. Frames in each direction arrive in order, each with its own
 //! delay. Frames are lost only when the connection ends, which drops everything in flight. While the path is blocked,
 //! frames wait as they would under TCP retransmission, and so does the notification of a close: a connection whose peer
-//! has vanished stays half-open until one side abandons it.
+//! has vanished stays half-open until one side abandons it. If the bandwidth of
+//! either end is limited, a frame also waits for its turns on that interface: see `bandwidth`.
 //!
 //! Messages are used for Raft and the control plane, whose transport gives no guarantees that a receiver may rely on.
 //! They can be lost, duplicated and reordered.
@@ -15,6 +16,7 @@ use cairn_proto::frame::EncodedFrame;
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
+use super::bandwidth::{Interfaces, SEGMENT_BYTES};
 use super::process::Process;
 
 /// Offset of the type byte in a frame's header. The next three constants are the frame types that the network counts.
@@ -73,6 +75,13 @@ pub enum NetEvent<M> {
         /// The connection.
         link: Link,
         /// The end at which the item arrives.
+        at: Side,
+    },
+    /// A segment of the next frame in one direction of a connection has passed the interfaces of limited bandwidth.
+    Transferred {
+        /// The connection.
+        link: Link,
+        /// The end towards which the frame travels.
         at: Side,
     },
     /// A message has arrived.
@@ -139,6 +148,12 @@ struct Direction {
     queue: VecDeque<Item>,
     /// Number of items that became due while this direction was blocked.
     waiting: usize,
+    /// Whether a segment of the first item is passing an interface of limited bandwidth.
+    is_transferring: bool,
+    /// Number of bytes of the first item that have had their turn on such an interface.
+    transferred: usize,
+    /// Number of items that became due while an earlier one was being transferred.
+    backlog: usize,
     last_arrival: Time,
     bytes: usize,
 }
@@ -163,6 +178,7 @@ pub struct Network<M> {
     blocked: BTreeMap<(Process, Process), u32>,
     /// Extra delay of everything to or from a process.
     slow: BTreeMap<Process, Duration>,
+    interfaces: Interfaces,
     /// The pending requests of `strand_next`: each has the frame types that it matches, and the delay of the frame.
     stranding: Vec<(&'static [u8], Duration)>,
     up: BTreeSet<Process>,
@@ -192,6 +208,10 @@ impl NetworkOptions {
 pub struct NetworkCounts {
     /// Number of frames that have arrived.
     pub frames: u64,
+    /// Total size of these frames in bytes.
+    pub frame_bytes: u64,
+    /// Number of attempts to open a connection.
+    pub connections: u64,
     /// Number of repair and resync copies that a node has received from the client that holds the volume.
     pub copies: u64,
     /// Number of read responses that have arrived at a node, which has fetched these blocks from another node.
@@ -218,6 +238,7 @@ impl<M: Clone> Network<M> {
             links: BTreeMap::new(),
             blocked: BTreeMap::new(),
             slow: BTreeMap::new(),
+            interfaces: Interfaces::default(),
             stranding: Vec::new(),
             up: BTreeSet::new(),
             outbox: Vec::new(),
@@ -290,6 +311,7 @@ impl<M: Clone> Network<M> {
     /// Starts to open a connection, and returns its id. The process `from` later gets `Connected` or `Closed`.
     pub fn connect(&mut self, now: Time, from: Process, to: Process) -> Link {
         self.next_link += 1;
+        self.counts.connections += 1;
         let link = Link(self.next_link);
         let connection = Connection {
             ends: [from, to],
@@ -456,13 +478,14 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// Unblocks all directions, and removes all extra delays.
+    /// Unblocks all directions, and removes all extra delays and limits of bandwidth.
     pub fn heal(&mut self, now: Time) {
         let blocked: Vec<(Process, Process)> = std::mem::take(&mut self.blocked).into_keys().collect();
         for (from, to) in blocked {
             self.release(now, from, to);
         }
         self.slow.clear();
+        self.interfaces = Interfaces::default();
         self.stranding.clear();
         let options = &mut self.options;
         (options.reset_ppm, options.flip_ppm, options.loss_permille) = (0, 0, 0);
@@ -477,6 +500,12 @@ impl<M: Clone> Network<M> {
         } else {
             self.slow.insert(process, extra);
         }
+    }
+
+    /// Limits the frames to and from `process` to `bytes_per_second` in each direction. `None` removes the limit.
+    /// Connectionless messages are small, and are not delayed.
+    pub fn limit_bandwidth(&mut self, process: Process, bytes_per_second: Option<u64>) {
+        self.interfaces.limit(process, bytes_per_second);
     }
 
     /// Whether `from` could connect to `to` now, and get a response.
@@ -552,8 +581,33 @@ impl<M: Clone> Network<M> {
                 self.counts.messages += 1;
                 Some((to, Delivery::Message { from, message }))
             }
-            NetEvent::Arrive { link, at } => self.arrive(now, link, at),
+            NetEvent::Arrive { link, at } => {
+                let direction = &mut self.links.get_mut(&link)?.towards[at as usize];
+                if direction.is_transferring {
+                    direction.backlog += 1;
+                    return None;
+                }
+                self.advance(now, link, at)
+            }
+            NetEvent::Transferred { link, at } => {
+                self.links.get_mut(&link)?.towards[at as usize].is_transferring = false;
+                self.advance(now, link, at)
+            }
         }
+    }
+
+    /// Lets the first item of a direction arrive, or transfers its next segment. Afterwards the next item of the backlog
+    /// is due, unless the direction is busy.
+    fn advance(&mut self, now: Time, link: Link, at: Side) -> Option<(Process, Delivery<M>)> {
+        let delivery = self.arrive(now, link, at);
+        if let Some(connection) = self.links.get_mut(&link) {
+            let direction = &mut connection.towards[at as usize];
+            if !direction.is_transferring && direction.backlog > 0 {
+                direction.backlog -= 1;
+                self.outbox.push((now, NetEvent::Arrive { link, at }));
+            }
+        }
+        delivery
     }
 
     fn arrive(&mut self, now: Time, link: Link, at: Side) -> Option<(Process, Delivery<M>)> {
@@ -572,6 +626,17 @@ impl<M: Clone> Network<M> {
             direction.queue.pop_front();
             return None;
         }
+        let left = item_bytes(direction.queue.front()?).saturating_sub(direction.transferred);
+        let segment = left.min(SEGMENT_BYTES);
+        if segment > 0
+            && let Some(end) = self.interfaces.transfer(now, from, to, segment)
+        {
+            direction.is_transferring = true;
+            direction.transferred += segment;
+            self.outbox.push((end, NetEvent::Transferred { link, at }));
+            return None;
+        }
+        direction.transferred = 0;
         let item = direction.queue.pop_front()?;
         direction.bytes -= item_bytes(&item).min(direction.bytes);
         match item {
@@ -591,6 +656,7 @@ impl<M: Clone> Network<M> {
             Item::Answer => Some((to, Delivery::Connected { link })),
             Item::Frame(frame) => {
                 self.counts.frames += 1;
+                self.counts.frame_bytes += frame.len() as u64;
                 let kind = frame.head.get(KIND_AT).copied();
                 self.counts.copies += u64::from(kind == Some(COPY));
                 self.counts.fetched += u64::from(kind == Some(READ_ANSWER) && matches!(to, Process::Node(_)));

@@ -68,6 +68,10 @@ planted! {
     /// Planted bug: a holder has dead spans closed, or an origin ended, before meta has stored the commits that this
     /// relies on (rule FD16).
     AmendedBeforeCommitsStored = ("amended-before-commits-stored", "coordinator"),
+    /// Planted bug: each late read is hedged, however slow the other replicas are (rule OL1).
+    HedgesUnlimited = ("hedges-unlimited", "coordinator"),
+    /// Planted bug: a read for a copy or of a snapshot times out although its source still delivers data (rule OL2).
+    TimeoutByAge = ("timeout-by-age", "host"),
     /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.

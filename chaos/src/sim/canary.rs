@@ -88,6 +88,8 @@ const HIDDEN: &[Planted] = &[
     Planted::WatermarkGapIgnored,
     Planted::ForgottenWritesIgnored,
     Planted::AmendedBeforeCommitsStored,
+    Planted::HedgesUnlimited,
+    Planted::TimeoutByAge,
     Planted::MoveUnchecked,
     Planted::HomeInUse,
     Planted::MapPageLeavesEarly,

@@ -465,7 +465,8 @@ impl ClientCore {
         }
         match &mut volume.phase {
             Phase::Attached(attachment) => {
-                attachment.coordinator.handle_timeout(now);
+                let connections = |device| Some(self.devices.get(&device)?.read_times);
+                attachment.coordinator.handle_timeout(now, &connections);
                 if attachment.refresh_due(&limits).is_some_and(|at| at <= now) {
                     self.request_refresh(handle);
                 }

@@ -8,7 +8,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Correlation, DeviceId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{DeviceStart, Envelope, Hello, Message, PeerLimits, WriteData, features};
-use cairn_proto::replication::{self, RequestId};
+use cairn_proto::replication::{self, RequestId, ResponseTimes};
 use cairn_proto::time::Time;
 
 use super::api::{ConnId, DeviceEntry, VolumeHandle};
@@ -72,6 +72,8 @@ pub(super) struct Device {
     pub(super) logged_reason: Option<String>,
     pub(super) path: DevicePath,
     pub(super) baseline: PathBaseline,
+    /// The times of the responses with data, which show that the device is busy and has not stalled (rule OL1).
+    pub(super) read_times: ResponseTimes,
 }
 
 impl Device {
@@ -100,6 +102,7 @@ impl Device {
             logged_reason: None,
             path: DevicePath::default(),
             baseline: PathBaseline::default(),
+            read_times: ResponseTimes::default(),
         }
     }
 

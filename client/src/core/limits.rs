@@ -117,15 +117,18 @@ pub const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of per-chunk bitmaps that one clone loads from devices at the same time. A bitmap records which
 /// blocks have been written, and so whether a read goes to the clone or to its origin snapshot.
 pub const MAP_FILLS_MAX: usize = 4;
-/// Delay after which a clone's slow read of its origin is also sent to another replica. Other snapshot reads wait
+/// Minimum delay after which a clone's slow read of its origin is also sent to another replica. Other snapshot reads wait
 /// [`SNAPSHOT_TIMEOUT`].
 pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
 /// Interval at which the replicas and the metadata servers are retried while a snapshot can't be read.
 pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time after which a read from a backup is also sent to another mover.
+/// Minimum time after which a read from a backup is also sent to another mover.
 pub const MOVER_PATIENCE: Duration = Duration::from_secs(3);
-/// Time for which a device may leave a snapshot request unanswered before its connection is reopened.
+/// Time for which a device may leave all snapshot requests unanswered before its connection is reopened (rule OL2).
 pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
+/// Time for which a device may leave one snapshot request unanswered, while it responds to others, before its
+/// connection is reopened.
+pub const SNAPSHOT_HANG_MAX: Duration = Duration::from_secs(60);
 /// Interval at which an open snapshot or clone asks the metadata servers again which devices store the snapshots that
 /// it reads from, in the absence of errors.
 pub const SOURCES_INTERVAL: Duration = Duration::from_secs(60);

@@ -151,6 +151,9 @@ impl ClientCore {
                 true,
             );
         };
+        if matches!(&envelope.message, Message::ReadAnswer(response) if !response.bytes.is_empty()) {
+            device.read_times.record(now, now.saturating_since(sent));
+        }
         let (_, queued) = device.load();
         if let Some((handle, request)) = requester
             && let Some(Volume {

@@ -5,13 +5,14 @@ mod deleted;
 mod encrypted;
 mod keys;
 mod lost;
+mod overload;
 mod probes;
 mod recovery;
 mod renewal;
 mod repair;
 mod tasks;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -97,6 +98,8 @@ struct Bench {
     metadata: recovery::Metadata,
     /// The client's key on each connection.
     keys: BTreeMap<ConnId, Fingerprint>,
+    /// If set, the responses to snapshot reads wait here until the test delivers them, as on a saturated link.
+    link_queue: Option<VecDeque<(ConnId, Envelope)>>,
 }
 
 fn device(number: u8) -> DeviceId {
@@ -182,6 +185,7 @@ impl Bench {
             answers: Vec::new(),
             metadata: Default::default(),
             keys: BTreeMap::new(),
+            link_queue: None,
         };
         bench.tell(Event::OpenVolume {
             volume: V,
@@ -361,10 +365,14 @@ impl Bench {
         if node.mute || matches!(envelope.message, Message::Incarnation(_)) {
             return;
         }
+        let is_snapshot_read = matches!(envelope.message, Message::ReadSnapshot(_));
         let answer = Envelope {
             message: node.answer(device, &envelope.message),
             ..envelope
         };
+        if let Some(queue) = self.link_queue.as_mut().filter(|_| is_snapshot_read) {
+            return queue.push_back((conn, answer));
+        }
         self.core.handle(self.now, Event::Frame { conn, envelope: answer });
     }
 

@@ -25,12 +25,12 @@ pub struct ReplicationLimits {
     pub copies_in_flight: usize,
     /// Time for which a member is not asked to copy blocks directly from another member that it failed to reach.
     pub fetch_pause: Duration,
-    /// Timeout for requests to list or read blocks that are to be copied to another member. After it, the source member
-    /// gets no more such requests until it responds.
+    /// Timeout for requests to list or read blocks that are to be copied to another member. It counts from the source's
+    /// last progress (rules 73 and OL2). After it, the source gets no more such requests until it responds.
     pub source_timeout: Duration,
     /// Minimum delay before a read without a response is hedged to another member.
     pub hedge_min: Duration,
-    /// Maximum delay before a read without a response is hedged to another member.
+    /// Maximum delay before a read without a response counts as late. Rule OL1 decides when it is hedged.
     pub hedge_max: Duration,
     /// Delay before retrying a request that a device rejected.
     pub retry_pause: Duration,
@@ -182,6 +182,36 @@ pub(super) const TRIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum number of reads that pass a member over before it gets a trial read. Without it, a guest that reads rarely
 /// would have each read served by all members.
 pub(super) const TRIAL_READS_MIN: u32 = 32;
+
+/// Number of blocks that must be read to pay for one block of a hedge or a trial read (rule OL1).
+pub(super) const READS_PER_DUPLICATE: u32 = 20;
+
+/// Maximum size of the duplicate reads that can be saved up, in blocks: one trial read and one hedge of the largest size.
+pub(super) const HEDGE_CREDIT_BLOCKS_MAX: u32 = 2 * FRAME_BLOCKS_MAX;
+
+/// Maximum number of duplicate reads that can be saved up. Small ones cost a hard disk almost as much as large ones.
+pub(super) const HEDGE_CREDIT_READS_MAX: u32 = 4;
+
+/// Response time at which a replica counts as saturated. If all are, a hedge can't help (rule OL1). Longer times are not
+/// used to rank members, because they show the length of a queue and not the speed of a member (rule OL4).
+pub(super) const SATURATED_LATENCY: Duration = Duration::from_millis(200);
+
+/// Multiple of the usual time between a replica's responses after which its silence counts as a stall. The reads of a
+/// stalled replica are hedged regardless of the budget.
+pub(super) const STALL_GAP_FACTOR: u32 = 4;
+
+/// Multiple of the usual response time after which one read counts as stalled, although its replica responds to others.
+pub(super) const STALL_RESPONSE_FACTOR: u32 = 4;
+
+/// Minimum duration of a stall. It is longer than a busy host's scheduler delays a thread, and leaves a hedge the time
+/// to complete within the 100 ms that a faulty node may cost a guest.
+pub(super) const STALL_MIN: Duration = Duration::from_millis(40);
+
+/// Time without any read after which the response times of a replica no longer say what is usual.
+pub(super) const RESPONSE_TIMES_IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// Interval at which the late reads that were not hedged are considered again.
+pub(super) const HEDGE_RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Number of single-block copies that may be in flight in place of one full-size copy.
 pub(super) const SMALL_COPIES_PER_COPY: u32 = 8;

@@ -17,6 +17,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::api::PeerId;
+use super::limits::HostLimits;
 use super::{ConnId, DeviceHost, HostAction, ReplicaStore, Request};
 
 /// State of all fetches (copies of blocks that this device reads directly from other devices): the connections to the
@@ -32,6 +33,8 @@ pub(super) struct Fetches {
     bytes_in_flight: u64,
     /// Total bytes fetched since startup.
     fetched: u64,
+    /// Time at which any source device last delivered blocks.
+    progressed_at: Time,
 }
 
 /// Identifies a connection over which this device copies blocks from a source device. Different clients never share
@@ -65,14 +68,15 @@ struct Peer {
     sent: BTreeMap<Correlation, InFlightRead>,
     /// Time of the last activity, from which the idle timeout is counted.
     idle_since: Time,
+    /// Time at which this source device last delivered blocks.
+    progressed_at: Time,
 }
 
 /// A client's `Fetch` request (to copy blocks from another device) that is waiting for the data from that device.
 struct PendingFetch {
     request: Request,
     fetch: Fetch,
-    /// Time by which the data must have arrived.
-    deadline: Time,
+    queued_at: Time,
 }
 
 /// A read in flight to a source device.
@@ -80,7 +84,13 @@ struct InFlightRead {
     /// The client's `Fetch` request that this read from another device serves, or `None` if that request was cancelled.
     pending: Option<PendingFetch>,
     bytes: u64,
-    deadline: Time,
+    sent_at: Time,
+}
+
+/// Returns the time at which a wait that began at `since` times out. A wait is extended while other fetches make
+/// progress, which they last did at `progressed_at` (rule OL2).
+fn deadline(since: Time, progressed_at: Time, limits: &HostLimits) -> Time {
+    (since.max(progressed_at) + limits.fetch_timeout).min(since + limits.fetch_wait_max)
 }
 
 impl Peer {
@@ -88,16 +98,22 @@ impl Peer {
         self.waiting.is_empty() && self.sent.is_empty()
     }
 
-    /// Returns the earliest time at which this connection to a source device, or one of its fetches, times out. `idle`
-    /// is the idle timeout. This runs in every event loop iteration, so it checks only the oldest fetches, which is
-    /// enough because all have the same timeout.
-    fn next_deadline(&self, idle: std::time::Duration) -> Time {
-        let waiting = self.waiting.front().map(|pending| pending.deadline);
-        let sent = self.sent.values().next().map(|sent| sent.deadline);
-        let first = waiting.into_iter().chain(sent).min();
+    /// Returns the time at which the oldest read in flight times out.
+    fn read_deadline(&self, limits: &HostLimits) -> Option<Time> {
+        let oldest = self.sent.values().next()?;
+        Some(deadline(oldest.sent_at, self.progressed_at, limits))
+    }
+
+    /// Returns the earliest time at which this connection to a source device, or one of its fetches, times out.
+    /// `any_progressed_at` is the last progress of any source. This runs in every event loop iteration, so it checks only
+    /// the oldest fetches, which is enough because all have the same timeout.
+    fn next_deadline(&self, any_progressed_at: Time, limits: &HostLimits) -> Time {
+        let waiting = self.waiting.front();
+        let waiting = waiting.map(|pending| deadline(pending.queued_at, any_progressed_at, limits));
+        let first = waiting.into_iter().chain(self.read_deadline(limits)).min();
         let stage = match self.stage {
             PeerState::Connecting { until } => Some(until),
-            PeerState::Connected if self.is_idle() => Some(self.idle_since + idle),
+            PeerState::Connected if self.is_idle() => Some(self.idle_since + limits.fetch_idle),
             PeerState::Connected => None,
         };
         first.into_iter().chain(stage).min().unwrap_or(Time::MAX)
@@ -212,7 +228,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let pending = PendingFetch {
             request: *request,
             fetch,
-            deadline: self.now + limits.fetch_timeout,
+            queued_at: self.now,
         };
         let peer = self.fetches.peers.get_mut(&id).expect("it was just found");
         peer.waiting.push_back(pending);
@@ -254,6 +270,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             waiting: VecDeque::new(),
             sent: BTreeMap::new(),
             idle_since: self.now,
+            progressed_at: Time::ZERO,
         };
         self.fetches.peers.insert(id, peer);
         let card = card.clone();
@@ -375,7 +392,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 fetches.bytes_in_flight += bytes;
                 let read = pending.fetch.read();
                 let sent = InFlightRead {
-                    deadline: pending.deadline,
+                    sent_at: self.now,
                     pending: Some(pending),
                     bytes,
                 };
@@ -400,6 +417,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         peer.idle_since = now;
         fetches.bytes_in_flight -= sent.bytes;
         if let Ok(response) = &response {
+            if !self.config.planted.is(Planted::TimeoutByAge) {
+                (peer.progressed_at, fetches.progressed_at) = (now, now);
+            }
             fetches.fetched += response.bytes.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         }
         if let Some(pending) = sent.pending {
@@ -469,24 +489,24 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Returns the earliest deadline of any fetch or source connection.
     pub(super) fn fetch_wake(&self) -> Option<Time> {
-        let idle = self.config.limits.fetch_idle;
-        self.fetches.peers.values().map(|peer| peer.next_deadline(idle)).min()
+        let next_deadline = |peer: &Peer| peer.next_deadline(self.fetches.progressed_at, &self.config.limits);
+        self.fetches.peers.values().map(next_deadline).min()
     }
 
     /// Fails the fetches that have timed out, and closes idle source connections.
     pub(super) fn fetch_timeout(&mut self) {
         let now = self.now;
-        let idle = self.config.limits.fetch_idle;
+        let (limits, progressed_at) = (self.config.limits, self.fetches.progressed_at);
         let due: Vec<PeerId> = self
             .fetches
             .peers
             .iter()
-            .filter(|(_, peer)| peer.next_deadline(idle) <= now)
+            .filter(|(_, peer)| peer.next_deadline(progressed_at, &limits) <= now)
             .map(|(id, _)| *id)
             .collect();
         for id in due {
             let peer = self.fetches.peers.get_mut(&id).expect("it was just listed");
-            let overdue = peer.sent.values().any(|sent| sent.deadline <= now);
+            let overdue = peer.read_deadline(&limits).is_some_and(|at| at <= now);
             match peer.stage {
                 PeerState::Connecting { until } if until <= now => {
                     self.drop_peer(
@@ -505,7 +525,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 PeerState::Connected if peer.is_idle() => self.drop_peer(id, FailureKind::NotFetched, ""),
                 PeerState::Connecting { .. } | PeerState::Connected => {
                     // These fetches timed out in the local queue, which does not mean that the source is unreachable.
-                    let count = peer.waiting.iter().take_while(|p| p.deadline <= now).count();
+                    let is_late = |pending: &&PendingFetch| deadline(pending.queued_at, progressed_at, &limits) <= now;
+                    let count = peer.waiting.iter().take_while(is_late).count();
                     let late: Vec<PendingFetch> = peer.waiting.drain(..count).collect();
                     peer.idle_since = now;
                     self.fetches.len -= late.len();

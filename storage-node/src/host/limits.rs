@@ -46,9 +46,12 @@ pub struct HostLimits {
     pub fetch_peers: usize,
     /// Timeout for connecting to another device and receiving its hello.
     pub fetch_connect_timeout: Duration,
-    /// Timeout for a `Fetch` request (a copy of blocks directly from another device) to receive its data from that
-    /// device.
+    /// Time without any data from the source after which a `Fetch` request (a copy of blocks directly from another
+    /// device) fails. For a request that is still queued here, data from any source counts.
     pub fetch_timeout: Duration,
+    /// Maximum time for which a `Fetch` request is queued, and for which it then waits for its source, while other
+    /// fetches make progress.
+    pub fetch_wait_max: Duration,
     /// Idle time after which a connection to another device is closed.
     pub fetch_idle: Duration,
     /// Timeout for a new connection to send its hello.
@@ -78,6 +81,7 @@ impl Default for HostLimits {
             fetch_peers: 64,
             fetch_connect_timeout: Duration::from_secs(2),
             fetch_timeout: Duration::from_secs(5),
+            fetch_wait_max: Duration::from_secs(60),
             fetch_idle: Duration::from_secs(10),
             hello_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(30),

@@ -11,7 +11,8 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
 use cairn_proto::message::{CollectSnapshot, Collected, Envelope, FailureKind, Message, ReadResponse, ReadSnapshot};
-use cairn_proto::replication::BlockChange;
+use cairn_proto::planted::Planted;
+use cairn_proto::replication::{BlockChange, HedgeBudget};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -22,7 +23,9 @@ use crate::core::api::{DeviceEntry, Source};
 use crate::core::backoff::Backoff;
 use crate::core::damage_waits::DamageWaits;
 use crate::core::device::envelope;
-use crate::core::limits::{CoreLimits, MOVER_PATIENCE, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT};
+use crate::core::limits::{
+    CoreLimits, MOVER_PATIENCE, SNAPSHOT_HANG_MAX, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT,
+};
 
 /// Identifies a snapshot for fetching and caching.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -107,6 +110,15 @@ struct Fetch {
     damaged: BTreeSet<DeviceId>,
 }
 
+/// The reason why a fetch is sent to another replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestCause {
+    /// The fetch is new, or the request takes the place of one that has ended.
+    Needed,
+    /// The fetch has waited for long. If it has a request in flight, another one is a hedge (rule OL1).
+    Late,
+}
+
 /// The effect of a device's response on its fetch.
 enum Verdict {
     Done,
@@ -126,6 +138,7 @@ pub(super) struct Fetcher {
     /// The waits of the snapshots in which a fetch has found a block damaged on all in-sync members.
     damage_waits: BTreeMap<SourceKey, DamageWaits>,
     peers: BTreeMap<PeerKey, Peer>,
+    hedges: HedgeBudget,
     last_number: u64,
     tick_at: Time,
     actions: VecDeque<FetchAction>,
@@ -140,6 +153,7 @@ impl Fetcher {
             fetches: BTreeMap::new(),
             damage_waits: BTreeMap::new(),
             peers: BTreeMap::new(),
+            hedges: HedgeBudget::default(),
             last_number: 0,
             tick_at: Time::ZERO,
             actions: VecDeque::new(),
@@ -204,7 +218,7 @@ impl Fetcher {
             damaged: BTreeSet::new(),
         };
         self.fetches.insert(id, fetch);
-        self.send_to_next_replica(id);
+        self.send_to_next_replica(id, RequestCause::Needed);
         id
     }
 
@@ -214,7 +228,7 @@ impl Fetcher {
 
     /// Sends the fetch to one more replica. The preferred replica rotates with each MiB of offset; slow replicas are
     /// tried last.
-    fn send_to_next_replica(&mut self, id: FetchId) {
+    fn send_to_next_replica(&mut self, id: FetchId, cause: RequestCause) {
         let now = self.now;
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
         let (source, _) = &self.sources[&fetch.source];
@@ -257,10 +271,7 @@ impl Fetcher {
                 ));
             }
         }
-        let Some((key, is_late, _)) = candidates
-            .into_iter()
-            .min_by_key(|(_, is_late, is_new)| (*is_new, *is_late))
-        else {
+        let Some(&(key, is_late, _)) = candidates.iter().min_by_key(|(_, is_late, is_new)| (*is_new, *is_late)) else {
             return;
         };
         // If all replicas are busy, a second request would only add to their load. Bulk reads are often slow anyway.
@@ -268,16 +279,31 @@ impl Fetcher {
         if (is_late || key.is_bulk) && is_second && now < fetch.requested_at + SNAPSHOT_TIMEOUT {
             return;
         }
+        if cause == RequestCause::Late
+            && !fetch.is_stalled(now, &self.peers)
+            && !self.limits.replication.planted.is(Planted::HedgesUnlimited)
+        {
+            let replicas = fetch.outstanding.iter().chain(candidates.iter().map(|(key, ..)| key));
+            let times = replicas.filter_map(|key| Some(&self.peers.get(key)?.response_times));
+            let waited = now.saturating_since(fetch.requested_at);
+            if !self.hedges.try_hedge(fetch.response_blocks(), waited, times) {
+                return;
+            }
+        }
         fetch.outstanding.push(key);
         fetch.requested_at = now;
-        self.peers.get_mut(&key).expect("it was just seen").queue.push_back(id);
+        self.peers
+            .get_mut(&key)
+            .expect("it was just seen")
+            .queue
+            .push_back((id, now));
         self.send_queued(key);
     }
 
     fn send_queued(&mut self, key: PeerKey) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         while peer.has_room()
-            && let Some(id) = peer.queue.pop_front()
+            && let Some((id, queued_at)) = peer.queue.pop_front()
         {
             let Some(fetch) = self.fetches.get(&id) else { continue };
             self.last_number += 1;
@@ -287,6 +313,7 @@ impl Fetcher {
                 SentRequest {
                     fetch: id,
                     from: fetch.range.start(),
+                    queued_at,
                     at: self.now,
                 },
             );
@@ -316,10 +343,11 @@ impl Fetcher {
         let down = Peer::down(peer.backoff.next(self.now, &self.limits), peer.backoff);
         let lost = std::mem::replace(peer, down);
         self.actions.push_back(FetchAction::Disconnect(key));
-        for id in lost.sent.values().map(|sent| sent.fetch).chain(lost.queue) {
+        let queued = lost.queue.iter().map(|(id, _)| *id);
+        for id in lost.sent.values().map(|sent| sent.fetch).chain(queued) {
             if let Some(fetch) = self.fetches.get_mut(&id) {
                 fetch.outstanding.retain(|other| *other != key);
-                self.send_to_next_replica(id);
+                self.send_to_next_replica(id, RequestCause::Needed);
             }
         }
     }
@@ -328,6 +356,11 @@ impl Fetcher {
         let Some(sent) = self.peers.get_mut(&key).and_then(|peer| peer.sent.remove(&correlation)) else {
             return self.drop_connection(key);
         };
+        if !matches!(message, Message::Failed(_)) {
+            let peer = self.peers.get_mut(&key).expect("it had the request");
+            let took = self.now.saturating_since(sent.queued_at);
+            peer.response_times.record(self.now, took);
+        }
         self.send_queued(key);
         let id = sent.fetch;
         let Some(fetch) = self
@@ -369,9 +402,10 @@ impl Fetcher {
             }
         };
         if !is_done {
-            return self.send_to_next_replica(id);
+            return self.send_to_next_replica(id, RequestCause::Needed);
         }
         let fetch = self.fetches.remove(&id).expect("it was just seen");
+        self.hedges.record_read(fetch.response_blocks());
         let fetched = match fetch.kind {
             FetchKind::Blocks { .. } => FetchResult::Blocks(fetch.blocks),
             FetchKind::List { .. } => FetchResult::List(fetch.runs),
@@ -388,7 +422,16 @@ impl Fetcher {
         self.tick_at = now + SNAPSHOT_TICK;
         let unresponsive = self.peers.iter().filter(|(_, peer)| match peer.link {
             Link::Connecting { .. } => peer.delay(now) >= self.limits.connect_timeout,
-            Link::Down { .. } | Link::Up { .. } => peer.delay(now) >= SNAPSHOT_SILENCE,
+            Link::Down { .. } | Link::Up { .. } => {
+                let is_delivering = peer.since_response(now) < SNAPSHOT_SILENCE
+                    && !self.limits.replication.planted.is(Planted::TimeoutByAge);
+                peer.delay(now)
+                    >= if is_delivering {
+                        SNAPSHOT_HANG_MAX
+                    } else {
+                        SNAPSHOT_SILENCE
+                    }
+            }
         });
         for key in unresponsive.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.drop_connection(key);
@@ -400,7 +443,8 @@ impl Fetcher {
             .iter_mut()
             .filter(|(_, fetch)| fetch.requested_at + SNAPSHOT_TICK <= now)
         {
-            if fetch.outstanding.is_empty() || !fetch.tried.is_empty() || fetch.requested_at + SNAPSHOT_TIMEOUT <= now {
+            let is_overdue = fetch.requested_at + SNAPSHOT_TIMEOUT <= now && fetch.is_stalled(now, &self.peers);
+            if fetch.outstanding.is_empty() || !fetch.tried.is_empty() || is_overdue {
                 stuck.insert(fetch.source);
             }
             if fetch.retry_at <= now {
@@ -409,12 +453,28 @@ impl Fetcher {
             }
             late.push(*id);
         }
-        late.into_iter().for_each(|id| self.send_to_next_replica(id));
+        late.into_iter()
+            .for_each(|id| self.send_to_next_replica(id, RequestCause::Late));
         self.actions.extend(stuck.into_iter().map(FetchAction::Stuck));
     }
 }
 
 impl Fetch {
+    /// Returns the size of a response in blocks. A page of a block list counts as one.
+    fn response_blocks(&self) -> u32 {
+        match self.kind {
+            FetchKind::Blocks { .. } => self.range.count(),
+            FetchKind::List { .. } => 1,
+        }
+    }
+
+    /// Returns true if all replicas that this fetch waits for have stalled (rule OL1), or if it waits for none.
+    fn is_stalled(&self, now: Time, peers: &BTreeMap<PeerKey, Peer>) -> bool {
+        let waited = now.saturating_since(self.requested_at);
+        let mut asked = self.outstanding.iter().filter_map(|key| peers.get(key));
+        asked.all(|peer| peer.response_times.is_stalled(waited, peer.since_response(now)))
+    }
+
     fn request(&self, source: &Source) -> Message {
         let capability = Box::new(source.capability);
         let cut = source.cut;

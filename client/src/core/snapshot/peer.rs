@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::replication::ResponseTimes;
 use cairn_proto::time::Time;
 
 use super::fetch::FetchId;
@@ -34,6 +35,8 @@ pub(super) struct SentRequest {
     /// Index within its chunk of the first block requested. A block list arrives in pages, and this identifies the page
     /// to which a response belongs.
     pub(super) from: u32,
+    /// Time at which the fetch was given to this connection. It may have waited for a request slot until `at`.
+    pub(super) queued_at: Time,
     pub(super) at: Time,
 }
 
@@ -41,8 +44,10 @@ pub(super) struct Peer {
     pub(super) link: Link,
     pub(super) backoff: Backoff,
     pub(super) sent: BTreeMap<Correlation, SentRequest>,
-    /// Fetches waiting for the connection to come up, or for a free request slot.
-    pub(super) queue: VecDeque<FetchId>,
+    /// Fetches waiting for the connection to come up, or for a free request slot, each with the start of its wait.
+    pub(super) queue: VecDeque<(FetchId, Time)>,
+    /// The times that fetches have taken on this connection, including their wait in `queue`.
+    pub(super) response_times: ResponseTimes,
 }
 
 impl Peer {
@@ -52,11 +57,17 @@ impl Peer {
             backoff,
             sent: BTreeMap::new(),
             queue: VecDeque::new(),
+            response_times: ResponseTimes::default(),
         }
     }
 
     pub(super) fn has_room(&self) -> bool {
         matches!(self.link, Link::Up { requests_max } if self.sent.len() < requests_max)
+    }
+
+    /// Returns the time since the last response that was no rejection.
+    pub(super) fn since_response(&self, now: Time) -> Duration {
+        now.saturating_since(self.response_times.responded_at())
     }
 
     /// Returns the age of the oldest unanswered request, or of the connection attempt.

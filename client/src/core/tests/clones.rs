@@ -95,7 +95,11 @@ impl Images {
 impl Bench {
     /// Reads as 1, 2, 13, 0, 5, 0 and so on.
     fn of_kind(kind: DiskKind) -> Bench {
-        let mut bench = Bench::new();
+        Bench::of_kind_with(kind, CoreLimits::DEFAULT)
+    }
+
+    pub(super) fn of_kind_with(kind: DiskKind, limits: CoreLimits) -> Bench {
+        let mut bench = Bench::with(limits);
         bench.chain = vec![MIDDLE, GOLDEN];
         (0..5).for_each(|block| bench.put(GOLDEN, block, block as u8 + 1));
         bench.put(MIDDLE, 2, 13);
@@ -206,7 +210,7 @@ fn locked() -> Encryption {
     )
 }
 
-fn snapshot() -> DiskKind {
+pub(super) fn snapshot() -> DiskKind {
     DiskKind::Snapshot(Layer(0), Version::from_bits(100))
 }
 const STATUS: VolumeOp = VolumeOp::BlockStatus {

@@ -18,6 +18,7 @@ use crate::planted::Planted;
 use crate::replication::api::{Action, Notice, OpError, OpToken, Outcome, RequestId};
 use crate::replication::config::{Grant, VolumeSettings};
 use crate::replication::group::SlotMask;
+use crate::replication::hedging::HedgeBudget;
 use crate::replication::limits::ReplicationLimits;
 use crate::time::Time;
 use crate::timers::Timers;
@@ -49,6 +50,7 @@ pub(crate) struct Context {
     pub(crate) is_renewal_due: bool,
     pub(crate) meta: MetaContact,
     pub(crate) pace: CopyPace,
+    pub(crate) hedges: HedgeBudget,
     pub(crate) views: ViewState,
     /// False only if no finished read is waiting for members to confirm that this client still holds the volume. Avoids
     /// scanning all groups on every response.
@@ -81,6 +83,7 @@ impl Context {
             is_renewal_due: false,
             meta: MetaContact::default(),
             pace: CopyPace::default(),
+            hedges: HedgeBudget::default(),
             views: ViewState::default(),
             may_hold_reads: false,
             held_back: None,

@@ -191,6 +191,8 @@ pub(crate) struct Member {
     pub(crate) write_sampled: Option<Time>,
     /// Time of the last response that showed that the device's disk is making progress.
     pub(crate) progressed: Time,
+    /// Time of the last response to a read that had data.
+    pub(crate) delivered_data: Time,
 }
 
 impl Member {
@@ -223,6 +225,7 @@ impl Member {
             write_latency: LatencyEstimate::default(),
             write_sampled: None,
             progressed: Time::ZERO,
+            delivered_data: Time::ZERO,
         }
     }
 
@@ -328,8 +331,13 @@ impl LatencyEstimate {
         if self.mean_ns == 0 {
             return limits.hedge_max;
         }
-        let usual = Duration::from_nanos(self.mean_ns.saturating_add(self.deviation_ns.saturating_mul(4)));
-        usual.clamp(limits.hedge_min, limits.hedge_max)
+        self.usual_max().clamp(limits.hedge_min, limits.hedge_max)
+    }
+
+    /// Returns the time within which nearly all responses arrive: the mean plus four deviations, as in TCP's
+    /// retransmission timeout. Zero if there is no sample.
+    pub(crate) fn usual_max(&self) -> Duration {
+        Duration::from_nanos(self.mean_ns.saturating_add(self.deviation_ns.saturating_mul(4)))
     }
 }
 

@@ -30,6 +30,7 @@ use self::meta::MetaRequests;
 use super::api::{Action, Event, GroupStatus, Notice, OpError, OpToken, Operation, Renewal};
 use super::config::{Grant, GroupConfig, VolumeSettings};
 use super::group::Group;
+use super::hedging::ConnectionTimes;
 use super::limits::{CHECKED_GROUPS_MAX, ReplicationLimits};
 use crate::descriptor::Descriptor;
 use crate::ids::{DeviceId, Generation, GroupIndex};
@@ -249,12 +250,13 @@ impl Coordinator {
         self.follow_up(about);
     }
 
-    /// Fires all timers that are due at `now`. Afterwards the caller must drain `poll_action`.
-    pub fn handle_timeout(&mut self, now: Time) {
+    /// Fires all timers that are due at `now`. `connections` tells a stalled device from a busy one. Afterwards the caller
+    /// must drain `poll_action`.
+    pub fn handle_timeout(&mut self, now: Time, connections: &ConnectionTimes<'_>) {
         self.advance(now);
         while let Some(timer) = self.cx.timers.pop_due(now) {
             match timer {
-                Timer::Hedge(g) => self.groups[g].hedge_reads(&mut self.cx),
+                Timer::Hedge(g) => self.groups[g].hedge_reads(&mut self.cx, connections),
                 Timer::Member(m) => self.retry_member(m),
                 Timer::Group(g) => self.groups[g].retry(&mut self.cx),
                 Timer::Timeout(g) => self.groups[g].handle_member_timeout(&mut self.cx),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::replication::hedging::{HedgeBudget, ResponseTimes};
 use crate::replication::limits::{
     LONG_READ_BLOCKS_MIN, READ_OUTLIER_FACTOR, READ_PARALLELISM_MAX, TRIAL_INTERVAL, TRIAL_READS_MIN,
 };
@@ -51,6 +52,10 @@ pub(crate) struct ReadLoad {
     /// Index 0 for small reads, 1 for long ones: a member that serves only one class is not measured for the other.
     last: [LastRead; 2],
     has_trial_in_flight: bool,
+    /// Unlike the other estimates, this one does not rise while a response is missing.
+    pub(crate) response_times: ResponseTimes,
+    /// Time of the first request after a time without any in flight.
+    busy_since: Time,
 }
 
 impl ReadLoad {
@@ -68,6 +73,11 @@ impl ReadLoad {
         self.blocks_in_flight == 0 && !self.has_trial_in_flight
     }
 
+    /// Returns the time since which the member has responded to no read, if it has some in flight.
+    pub(crate) fn silent_since(&self) -> Option<Time> {
+        (self.blocks_in_flight > 0).then(|| self.busy_since.max(self.response_times.responded_at()))
+    }
+
     fn wait_ns(&self, blocks_ahead: u32) -> f64 {
         let service_ns = self.service_ns.max(self.latency_ns / f64::from(READ_PARALLELISM_MAX));
         self.latency_ns + service_ns * f64::from(blocks_ahead)
@@ -76,6 +86,9 @@ impl ReadLoad {
     /// Records that a read of `blocks` blocks is sent. The ticket must be passed to `end` exactly once.
     pub(crate) fn begin(&mut self, now: Time, blocks: u32) -> ReadTicket {
         let blocks_ahead = self.blocks_in_flight;
+        if blocks_ahead == 0 {
+            self.busy_since = now;
+        }
         self.blocks_in_flight += blocks;
         self.last[usize::from(is_long(blocks))] = LastRead {
             sent_at: now,
@@ -116,13 +129,13 @@ impl ReadLoad {
         self.latency_ns = self.latency_ns.max(nanos(span));
     }
 
-    /// Records that a read of `blocks` blocks goes to another member. If this member is due for a trial read, begins
-    /// one and returns its ticket, which must be passed to `end_trial` exactly once.
-    pub(crate) fn pass_over(&mut self, now: Time, blocks: u32) -> Option<ReadTicket> {
+    /// Records that a read of `blocks` blocks goes to another member. If this member is due for a trial read and
+    /// `budget` allows it, begins one and returns its ticket, which must be passed to `end_trial` exactly once.
+    pub(crate) fn pass_over(&mut self, now: Time, blocks: u32, budget: &mut HedgeBudget) -> Option<ReadTicket> {
         let last = &mut self.last[usize::from(is_long(blocks))];
         last.passed_over = last.passed_over.saturating_add(1);
         let is_due = last.passed_over >= TRIAL_READS_MIN && now.saturating_since(last.sent_at) >= TRIAL_INTERVAL;
-        if !is_due || self.has_trial_in_flight {
+        if !is_due || self.has_trial_in_flight || !budget.try_trial(blocks) {
             return None;
         }
         self.has_trial_in_flight = true;
@@ -194,7 +207,7 @@ mod tests {
         let mut load = ReadLoad::default();
         let now = Time::ZERO + TRIAL_INTERVAL;
         load.begin(now, LONG_READ_BLOCKS_MIN);
-        let trials = (0..10 * TRIAL_READS_MIN).filter_map(|_| load.pass_over(now, 1));
+        let trials = (0..10 * TRIAL_READS_MIN).filter_map(|_| load.pass_over(now, 1, &mut HedgeBudget::default()));
         assert_eq!(trials.count(), 1);
     }
 }

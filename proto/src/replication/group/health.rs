@@ -12,7 +12,7 @@ use crate::frame::Class;
 use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
-use crate::replication::limits::INDEX_LOSS_REPORT_VALID;
+use crate::replication::limits::{HANG_MAX, INDEX_LOSS_REPORT_VALID};
 use crate::time::Time;
 
 impl Group {
@@ -427,9 +427,16 @@ impl Group {
                 | GroupQuery::Holes { .. }
                 | GroupQuery::Fill { .. }
         );
-        // A member that delays the comparison of the entire group is skipped instead (rule 31).
-        let is_unresponsive = |slot: &Slot| self.unresponsive_for(cx, *slot, at) >= cx.limits.source_timeout;
+        // A read for a copy may only be queued behind other reads, and its result would be thrown away (rule OL2).
+        let may_be_queued = matches!(query, GroupQuery::CopyRead { .. })
+            && cx.waited(at) < HANG_MAX
+            && !cx.has_bug(Planted::TimeoutByAge);
+        let is_unresponsive = |slot: &Slot| {
+            let is_delivering = cx.waited(cx.members[self.member_at(*slot)].delivered_data) < cx.limits.source_timeout;
+            self.unresponsive_for(cx, *slot, at) >= cx.limits.source_timeout && !(may_be_queued && is_delivering)
+        };
         let unresponsive: SlotMask = to.iter().filter(is_unresponsive).collect();
+        // A member that delays the comparison of the entire group is skipped instead (rule 31).
         if !fills || !self.phase.is_serving() || unresponsive.is_empty() {
             return;
         }

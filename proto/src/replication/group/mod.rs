@@ -29,6 +29,7 @@ mod doubts;
 mod early;
 mod flatten;
 mod health;
+mod hedge;
 mod inform;
 mod listing;
 mod lost;

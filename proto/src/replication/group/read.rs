@@ -1,9 +1,8 @@
 //! Reads in a served group (rules 16 and 17). A read goes to a member that holds the newest acknowledged version of
 //! every block, and is hedged to another member if the response is late. Checksums are verified. `selection` chooses
-//! among the members, and `confirm` decides whether the result may be returned.
+//! among the members, `hedge` decides when to ask another one, and `confirm` whether the result may be returned.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -64,7 +63,7 @@ pub(super) struct ReadState {
     /// True if the read has found damage, and no member is left to try.
     is_blocked_by_damage: bool,
     /// True for an [`Operation::ReadAhead`].
-    is_ahead: bool,
+    pub(super) is_ahead: bool,
     /// Set if this read checks whether the blocks are blank (absent or zero).
     pub(super) blank: Option<BlankCheck>,
     pub(super) result: Option<Result<Outcome, OpError>>,
@@ -92,6 +91,14 @@ impl ReadState {
             is_ahead: false,
             blank: None,
             result: None,
+        }
+    }
+
+    /// Returns the size of a response in blocks. A page of a block list counts as one.
+    pub(super) fn response_blocks(&self) -> u32 {
+        match self.status.is_some() || self.blank.is_some() {
+            true => 1,
+            false => self.range.count(),
         }
     }
 
@@ -347,23 +354,6 @@ impl Group {
         cx.timers.set_if_earlier(Timer::Hedge(self.index), cx.now + hedge_after);
     }
 
-    /// Hedges all overdue reads by sending them to another member. All reads share one timer, because nearly all
-    /// complete before it fires.
-    pub(crate) fn hedge_reads(&mut self, cx: &mut Context) {
-        let now = cx.now;
-        let due = self
-            .io
-            .reads
-            .iter()
-            .filter(|(_, state)| state.hedge_at.is_some_and(|at| at <= now));
-        let due: Vec<u64> = due.map(|(read, _)| *read).collect();
-        due.into_iter().for_each(|read| self.hedge_read(cx, read));
-        let next = self.io.reads.values().filter_map(|state| state.hedge_at).min();
-        if let Some(at) = next {
-            cx.timers.set_if_earlier(Timer::Hedge(self.index), at);
-        }
-    }
-
     /// Handles a read that has no member left to try. It fails if all members have a damaged block, or if a block is
     /// known to be lost (unreadable on every replica). It waits instead for a device that may have the block (rule FD7),
     /// or for a member that has only briefly been unreachable.
@@ -411,26 +401,6 @@ impl Group {
         let reads = self.io.reads.values();
         let blocked = reads.filter(|state| state.is_blocked_by_damage && state.result.is_none());
         blocked.map(|state| state.range)
-    }
-
-    /// Sends an overdue read to another member as well, and raises the latency estimates of the members that are late.
-    fn hedge_read(&mut self, cx: &mut Context, read: u64) {
-        let Some(state) = self.io.reads.get_mut(&read) else {
-            return;
-        };
-        state.hedge_at = None;
-        if state.result.is_some() {
-            return;
-        }
-        let queried = state.queried;
-        let since = state.sent_at;
-        let unresponsive_for: Duration = cx.now.saturating_since(since);
-        for slot in queried.iter() {
-            let member = self.replicas[slot].member;
-            cx.members[member].latency.record_no_response(unresponsive_for);
-            cx.members[member].reads.record_no_response(unresponsive_for);
-        }
-        self.send_read(cx, read);
     }
 
     /// Moves all reads back into the queue of operations waiting to start, including those already sent to replicas.
@@ -773,6 +743,7 @@ impl Group {
         let has_no_blocks = matches!(state.result, Some(Ok(Outcome::Confirmed | Outcome::Skipped)));
         if state.status.is_none() && state.blank.is_none() && !has_no_blocks {
             cx.note_guest(true, state.range.count(), state.submitted_at);
+            cx.hedges.record_read(state.range.count());
         }
         cx.done(state.op, state.result.expect("checked above"));
         self.renew_grants(cx);

@@ -83,6 +83,9 @@ impl Group {
         {
             cx.members[m].progressed = cx.now;
         }
+        if matches!(&message, Message::ReadAnswer(response) if !response.bytes.is_empty()) {
+            cx.members[m].delivered_data = cx.now;
+        }
         match (query, message) {
             (GroupQuery::Join, Message::Joined(joined)) => self.member_joined(cx, slot, &joined),
             (GroupQuery::Write { seq, .. }, Message::Durable(_)) => {
@@ -93,10 +96,12 @@ impl Group {
             }
             (GroupQuery::TrialRead { ticket }, Message::ReadAnswer(_)) => {
                 let took = cx.waited(at);
+                cx.members[m].reads.response_times.record(cx.now, took);
                 cx.members[m].end_trial_read(ticket, Some(took));
             }
             (GroupQuery::Read { read, ticket }, Message::ReadAnswer(response)) => {
                 let took = cx.waited(at);
+                cx.members[m].reads.response_times.record(cx.now, took);
                 cx.members[m].end_read(ticket, Some(took));
                 self.handle_read_response(cx, read, slot, response);
             }

@@ -50,7 +50,8 @@ impl Group {
     pub(super) fn send_trial_reads(&self, cx: &mut Context, passed_over: SlotMask, range: BlockRange) {
         let now = cx.now;
         for slot in passed_over.iter() {
-            if let Some(ticket) = cx.members[self.member_at(slot)].reads.pass_over(now, range.count()) {
+            let reads = &mut cx.members[self.member_at(slot)].reads;
+            if let Some(ticket) = reads.pass_over(now, range.count(), &mut cx.hedges) {
                 let message = self.read_message(cx, range);
                 let query = GroupQuery::TrialRead { ticket };
                 coverage::hit(Mark::TrialReadSent);

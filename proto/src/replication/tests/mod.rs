@@ -13,6 +13,7 @@ mod hung;
 mod late_repairs;
 mod meta;
 mod model;
+mod overload;
 mod policy;
 mod random;
 mod readers;

@@ -11,7 +11,7 @@ use crate::replication::{Operation, Pace};
 
 const STRIPE: u32 = 256;
 
-fn settled() -> World {
+pub(super) fn settled() -> World {
     let mut world = attached(usual());
     while world.deliver_any() {}
     world
@@ -63,7 +63,7 @@ fn begin_read(world: &mut World, start: u32, count: u32) {
 }
 
 /// Returns the number of reads that are on their way to each device.
-fn reads_sent(world: &World) -> [usize; 3] {
+pub(super) fn reads_sent(world: &World) -> [usize; 3] {
     [0, 1, 2].map(|d| {
         let sent = world.holders[0].links[d].to_device.iter();
         sent.filter(|(_, message)| matches!(message, Message::Read(_))).count()

@@ -706,7 +706,7 @@ impl World {
                 .poll_timeout()
                 .is_some_and(|at| at <= self.now)
             {
-                self.holders[h].coordinator.handle_timeout(self.now);
+                self.holders[h].coordinator.handle_timeout(self.now, &|_| None);
                 self.drain(h);
             }
             if self.ends_waits && self.wait(h).is_some_and(|wait| !wait.cause.needs_operator()) {

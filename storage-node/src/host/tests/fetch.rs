@@ -12,6 +12,7 @@ use cairn_proto::ids::*;
 use cairn_proto::keys::ClusterKey;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::*;
+use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::support::*;
 use crate::host::limits::HostLimits;
@@ -343,6 +344,44 @@ fn fetch_from_unresponsive_peer_times_out_and_late_response_is_dropped() {
     assert_eq!(world.copies(), 0);
     let status = world.host.status();
     assert_eq!((status.fetching, status.fetching_bytes, status.fetch_peers), (0, 0, 0));
+}
+
+#[test]
+fn fetches_from_a_slow_peer_do_not_time_out_while_it_delivers() {
+    let is_closed = |planted| {
+        let mut world = World::with(HostConfig { planted, ..config() }, HeldStore::default());
+        let conn = world.take(1);
+        // More than the connection may have in flight, so that some wait in the queue.
+        (0..12).for_each(|_| world.send(conn, fetch(1)));
+        let peer = world.other_is_there();
+        for _ in 0..12 {
+            world.pass(2000);
+            if world.closed_peers.contains(&peer) {
+                return true;
+            }
+            let correlation = world.asked(peer);
+            world.peer_says(peer, correlation, Message::ReadAnswer(answer_of()));
+        }
+        assert_eq!((world.failure(conn), world.host.status().fetching), (None, 0));
+        false
+    };
+    assert!(!is_closed(Planted::Nothing));
+    assert_eq!(is_closed(Planted::TimeoutByAge), BUILT_IN);
+}
+
+#[test]
+fn fetch_that_hangs_while_others_succeed_times_out_after_a_minute() {
+    let mut world = World::new();
+    let conn = world.take(1);
+    let (peer, _) = world.fetching(conn);
+    for _ in 0..15 {
+        assert!(!world.closed_peers.contains(&peer));
+        world.send(conn, fetch(1));
+        let correlation = world.asked(peer);
+        world.peer_says(peer, correlation, Message::ReadAnswer(answer_of()));
+        world.pass(4000);
+    }
+    assert_eq!(world.failure(conn), Some(FailureKind::PeerUnreachable));
 }
 
 #[test]

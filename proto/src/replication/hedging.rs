@@ -1,0 +1,219 @@
+//! Limits the duplicates of reads, so that they can't make an overload worse (rule OL1).
+//!
+//! A hedge helps if one replica has stalled. If a read is late because a link or a CPU is saturated, a hedge only takes
+//! capacity from the other reads. The two cases differ in whether the replica still delivers data.
+
+use std::time::Duration;
+
+use super::attachment::members::LatencyEstimate;
+use super::limits::{
+    HEDGE_CREDIT_BLOCKS_MAX, HEDGE_CREDIT_READS_MAX, READS_PER_DUPLICATE, RESPONSE_TIMES_IDLE_MAX, SATURATED_LATENCY,
+    STALL_GAP_FACTOR, STALL_MIN, STALL_RESPONSE_FACTOR,
+};
+use crate::ids::DeviceId;
+use crate::time::Time;
+
+/// Looks up the times of the responses with data on the connection to a device, for all volumes that share it. Returns
+/// `None` if the caller does not measure them.
+pub type ConnectionTimes<'a> = dyn Fn(DeviceId) -> Option<ResponseTimes> + 'a;
+
+/// The times of one replica's responses to reads of all sizes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ResponseTimes {
+    /// Time from a request to its response.
+    latency: LatencyEstimate,
+    /// Time between two responses while reads are in flight. Unlike the latency, it does not grow with the queue.
+    gap: LatencyEstimate,
+    responded_at: Time,
+}
+
+impl ResponseTimes {
+    /// Records a response that has taken `took`.
+    pub fn record(&mut self, now: Time, took: Duration) {
+        let since_response = now.saturating_since(self.responded_at);
+        *self = self.unless_outdated(took, since_response);
+        // The cap keeps one long stall from hiding the next ones for long.
+        self.gap.sample(took.min(since_response).min(self.silence_max()));
+        self.latency.sample(took);
+        self.responded_at = now;
+    }
+
+    /// Returns the time of the last response.
+    pub fn responded_at(&self) -> Time {
+        self.responded_at
+    }
+
+    /// Returns the mean response time in nanoseconds. Zero if it is unknown.
+    pub(crate) fn mean_ns(&self) -> u64 {
+        self.latency.expected_ns()
+    }
+
+    /// Returns the time within which the replica has lately responded to nearly all reads. Zero if it is unknown.
+    pub fn usual(&self) -> Duration {
+        self.latency.usual_max()
+    }
+
+    /// Returns true if load does not explain why a read has waited for `waited`: the replica has been silent for too
+    /// long, or has passed this read over. `since_response` is the time that has passed since `responded_at`.
+    pub fn is_stalled(&self, waited: Duration, since_response: Duration) -> bool {
+        let times = self.unless_outdated(waited, since_response);
+        waited.min(since_response) >= times.silence_max()
+            || waited >= STALL_MIN.max(times.usual().saturating_mul(STALL_RESPONSE_FACTOR))
+    }
+
+    /// Returns true if this replica takes more than `factor` times as long for each response as `other` usually does.
+    /// Replicas that share a saturated link differ in their queues, but not in this.
+    pub(crate) fn delivers_slower_than(&self, other: &ResponseTimes, factor: u32) -> bool {
+        let usual_gap = other.gap.usual_max();
+        !usual_gap.is_zero() && Duration::from_nanos(self.gap.expected_ns()) > usual_gap.saturating_mul(factor)
+    }
+
+    fn silence_max(&self) -> Duration {
+        STALL_MIN.max(self.gap.usual_max().saturating_mul(STALL_GAP_FACTOR))
+    }
+
+    /// Forgets the estimates if the replica had been idle for long before a read that has waited for `waited`, so that a
+    /// past overload does not delay hedges.
+    fn unless_outdated(self, waited: Duration, since_response: Duration) -> ResponseTimes {
+        match since_response.saturating_sub(waited) < RESPONSE_TIMES_IDLE_MAX {
+            true => self,
+            false => ResponseTimes::default(),
+        }
+    }
+}
+
+/// A token bucket for duplicate reads. Completed reads fill it with 5 % of their number and of their size. It starts full.
+#[derive(Clone, Copy, Debug)]
+pub struct HedgeBudget {
+    /// Completed reads that no duplicate has used up yet.
+    reads: u32,
+    /// The same for their blocks.
+    blocks: u32,
+}
+
+impl Default for HedgeBudget {
+    fn default() -> HedgeBudget {
+        HedgeBudget::FULL
+    }
+}
+
+impl HedgeBudget {
+    const FULL: HedgeBudget = HedgeBudget {
+        reads: HEDGE_CREDIT_READS_MAX * READS_PER_DUPLICATE,
+        blocks: HEDGE_CREDIT_BLOCKS_MAX * READS_PER_DUPLICATE,
+    };
+
+    /// Records that a read of `blocks` blocks has completed.
+    pub fn record_read(&mut self, blocks: u32) {
+        self.reads = (self.reads + 1).min(Self::FULL.reads);
+        self.blocks = (self.blocks + blocks).min(Self::FULL.blocks);
+    }
+
+    /// Returns true if a read of `blocks` blocks, whose replica has not stalled, may be hedged now, and charges the
+    /// budget for it. The read has waited for `waited`, and `replicas` are all that could serve it.
+    pub fn try_hedge<'a>(
+        &mut self,
+        blocks: u32,
+        waited: Duration,
+        replicas: impl Iterator<Item = &'a ResponseTimes>,
+    ) -> bool {
+        let fastest = replicas.map(ResponseTimes::usual).filter(|it| !it.is_zero()).min();
+        fastest.is_none_or(|usual| usual <= waited && usual < SATURATED_LATENCY) && self.try_spend(blocks, 1)
+    }
+
+    /// Returns true if a trial read of `blocks` blocks may be sent, and charges the budget for it. It must leave enough
+    /// for a hedge of the same size.
+    pub(crate) fn try_trial(&mut self, blocks: u32) -> bool {
+        self.try_spend(blocks, 2)
+    }
+
+    /// Pays for one duplicate of `blocks` blocks, if the budget has enough for `required` of them.
+    fn try_spend(&mut self, blocks: u32, required: u32) -> bool {
+        let (reads, blocks) = (READS_PER_DUPLICATE, blocks * READS_PER_DUPLICATE);
+        let is_affordable = self.reads >= required * reads && self.blocks >= required * blocks;
+        if is_affordable {
+            self.reads -= reads;
+            self.blocks -= blocks;
+        }
+        is_affordable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// Returns the times of a replica that has responded every `gap_ms`, to reads that each took `latency_ms`.
+    fn steady(gap_ms: u64, latency_ms: u64) -> ResponseTimes {
+        let mut times = ResponseTimes::default();
+        (1..200).for_each(|response| times.record(Time::ZERO + ms(response * gap_ms), ms(latency_ms)));
+        times
+    }
+
+    #[test]
+    fn hedges_get_a_twentieth_of_the_reads_and_of_the_blocks() {
+        let hedges = |read_blocks, hedge_blocks| {
+            let mut budget = HedgeBudget { reads: 0, blocks: 0 };
+            let hedged = (0..1000).filter(|_| {
+                budget.record_read(read_blocks);
+                budget.try_hedge(hedge_blocks, ms(10), std::iter::empty())
+            });
+            hedged.count()
+        };
+        assert_eq!([hedges(256, 256), hedges(256, 1), hedges(1, 10)], [50, 50, 5]);
+    }
+
+    #[test]
+    fn read_is_not_hedged_if_all_replicas_are_saturated() {
+        let replicas = [steady(25, 300), steady(25, 210)];
+        assert!(!HedgeBudget::default().try_hedge(1, ms(400), replicas.iter()));
+    }
+
+    #[test]
+    fn read_is_not_hedged_within_the_usual_time_of_the_fastest_replica() {
+        let replicas = [steady(25, 300), steady(25, 100), ResponseTimes::default()];
+        let may_hedge = |waited| HedgeBudget::default().try_hedge(1, ms(waited), replicas.iter());
+        assert_eq!([99, 101].map(may_hedge), [false, true]);
+    }
+
+    #[test]
+    fn replica_with_a_long_queue_has_stalled_after_four_times_its_usual_gap() {
+        let replica = steady(25, 2000);
+        let is_stalled = |silence| replica.is_stalled(ms(3000), ms(silence));
+        assert_eq!([99, 101].map(is_stalled), [false, true]);
+    }
+
+    #[test]
+    fn fast_replica_has_stalled_only_after_40_ms() {
+        let replica = steady(1, 1);
+        let is_stalled = |waited| replica.is_stalled(ms(waited), ms(waited));
+        assert_eq!([39, 40].map(is_stalled), [false, true]);
+    }
+
+    #[test]
+    fn read_that_a_delivering_replica_passes_over_has_stalled_after_four_times_the_usual_time() {
+        let replica = steady(25, 300);
+        let is_stalled = |waited| replica.is_stalled(ms(waited), ms(1));
+        assert_eq!([1199, 1201].map(is_stalled), [false, true]);
+    }
+
+    #[test]
+    fn past_overload_is_forgotten_after_a_long_idle_time() {
+        let replica = steady(2000, 2000);
+        let is_stalled_after = |idle| replica.is_stalled(STALL_MIN, idle + STALL_MIN);
+        assert!(!is_stalled_after(RESPONSE_TIMES_IDLE_MAX / 2));
+        assert!(is_stalled_after(RESPONSE_TIMES_IDLE_MAX));
+    }
+
+    #[test]
+    fn trial_reads_leave_credit_for_a_hedge() {
+        let mut budget = HedgeBudget::default();
+        while budget.try_trial(256) {}
+        let hedges = [(); 2].map(|()| budget.try_hedge(256, ms(5), std::iter::empty()));
+        assert_eq!(hedges, [true, false]);
+    }
+}

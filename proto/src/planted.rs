@@ -72,6 +72,8 @@ planted! {
     HedgesUnlimited = ("hedges-unlimited", "coordinator"),
     /// Planted bug: a read for a copy or of a snapshot times out although its source still delivers data (rule OL2).
     TimeoutByAge = ("timeout-by-age", "host"),
+    /// Planted bug: optional copies go on while a member is slow, until it is ejected (rule OL3).
+    CopiesIgnoreSlowMember = ("copies-ignore-slow-member", "coordinator"),
     /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.

@@ -90,6 +90,7 @@ const HIDDEN: &[Planted] = &[
     Planted::AmendedBeforeCommitsStored,
     Planted::HedgesUnlimited,
     Planted::TimeoutByAge,
+    Planted::CopiesIgnoreSlowMember,
     Planted::MoveUnchecked,
     Planted::HomeInUse,
     Planted::MapPageLeavesEarly,

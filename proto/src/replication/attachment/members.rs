@@ -193,6 +193,8 @@ pub(crate) struct Member {
     pub(crate) progressed: Time,
     /// Time of the last response to a read that had data.
     pub(crate) delivered_data: Time,
+    /// Time until which no copies fill this device as a joining member, because it is slow (rule OL3).
+    pub(crate) rebuild_paused_until: Time,
 }
 
 impl Member {
@@ -226,6 +228,7 @@ impl Member {
             write_sampled: None,
             progressed: Time::ZERO,
             delivered_data: Time::ZERO,
+            rebuild_paused_until: Time::ZERO,
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::context::Context;
+use super::members::MemberId;
 use super::{Coordinator, Timer};
 use crate::ids::GroupIndex;
 use crate::replication::api::Action;
@@ -22,6 +23,17 @@ pub enum Pace {
     Blocks(u64),
     /// No new copy is started.
     Paused,
+}
+
+/// The reason for a background copy, which decides whether it pauses for slow members (rule OL3).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CopyPurpose {
+    /// An in-sync member lacks blocks. Reads and ejections may be waiting for them, so the copy never pauses.
+    CatchUp,
+    /// This member is filled because its group lacks a replica. The copy pauses while that member is slow.
+    Rebuild(MemberId),
+    /// A replica moves, or a clone is flattened. No data is at risk, so the copy pauses while any member is slow.
+    Optional,
 }
 
 /// Count and total latency of the completed operations of one kind.
@@ -131,6 +143,8 @@ pub(crate) struct CopyPace {
     bucket: TokenBucket,
     /// Groups whose copies are waiting for the throttle.
     waiting: BTreeSet<GroupIndex>,
+    /// Time until which optional copies pause, because a member is slow.
+    optional_paused_until: Time,
     /// Guest statistics since the last call to `take_guest_load`.
     load: GuestLoad,
     /// Whether the state machine's caller has been notified, with [`Action::Copying`], that background copies between
@@ -138,15 +152,43 @@ pub(crate) struct CopyPace {
     copying_reported: bool,
 }
 
+/// Returns the first time, from `now` on, at which copies ignore the pauses for slow members. They do so for a fifth of
+/// the time, so that a member that is slow again and again can't stop them for ever. Each such period is half as long as
+/// `eject_after`, so it gets no member ejected.
+fn next_unpaused_time(now: Time, eject_after: Duration) -> Time {
+    let unpaused_ns = (eject_after.as_nanos() as u64 / 2).max(1);
+    let cycle_ns = 5 * unpaused_ns;
+    match now.as_nanos() % cycle_ns {
+        position if position < unpaused_ns => now,
+        position => now + Duration::from_nanos(cycle_ns - position),
+    }
+}
+
 impl Context {
-    /// Returns true if the throttle lets `group` start a background copy. If not, the group is woken up when it does.
-    pub(crate) fn may_copy(&mut self, group: GroupIndex) -> bool {
+    /// Pauses the copies that can wait and that may be the reason why `member` is slow. The pause lasts until the member
+    /// would count as healthy again (rule OL3).
+    pub(crate) fn pause_copies_for(&mut self, member: MemberId) {
+        let until = self.now + self.limits.health_interval * 2 + self.limits.healthy_after;
+        self.members[member].rebuild_paused_until = until;
+        self.pace.optional_paused_until = until;
+    }
+
+    /// Returns true if `group` may start a background copy now. If not, the group is woken up when it may.
+    pub(crate) fn may_copy(&mut self, group: GroupIndex, purpose: CopyPurpose) -> bool {
         self.pace.load.copying = true;
         if !std::mem::replace(&mut self.pace.copying_reported, true) {
             self.actions.push_back(Action::Copying);
         }
-        let Err(at) = self.pace.bucket.may_copy(self.now) else {
-            return true;
+        let paused_until = match purpose {
+            CopyPurpose::CatchUp => Time::ZERO,
+            CopyPurpose::Rebuild(member) => self.members[member].rebuild_paused_until,
+            CopyPurpose::Optional => self.pace.optional_paused_until,
+        };
+        let paused_until = paused_until.min(next_unpaused_time(self.now, self.limits.eject_after));
+        let at = match self.pace.bucket.may_copy(self.now) {
+            Ok(()) if paused_until <= self.now => return true,
+            Ok(()) => paused_until,
+            Err(at) => at.max(paused_until),
         };
         self.pace.waiting.insert(group);
         if at < Time::MAX {
@@ -231,6 +273,15 @@ mod tests {
             burst += 64;
         }
         assert!(burst <= 256, "{burst} blocks at once");
+    }
+
+    #[test]
+    fn pauses_for_slow_members_leave_five_of_every_25_seconds() {
+        let next = |ms| next_unpaused_time(at(ms), Duration::from_secs(10));
+        assert_eq!(
+            [25_000, 29_999, 30_000, 49_999].map(next),
+            [25_000, 29_999, 50_000, 50_000].map(at)
+        );
     }
 
     #[test]

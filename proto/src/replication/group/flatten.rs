@@ -16,6 +16,7 @@ use crate::message::{Blocks, Collect, Collected, Copy, CopyHole, CopySource, Mes
 use crate::planted::Planted;
 use crate::replication::api::{Action, Notice};
 use crate::replication::attachment::context::Context;
+use crate::replication::attachment::pace::CopyPurpose;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -122,7 +123,7 @@ impl Group {
                 .holes
                 .run_from(step.range.chunk(), cx.views.table.oldest(), 0, BLOCKS_PER_CHUNK);
             if let Some(range) = holes.and_then(|(_, run)| run.intersection(&step.range)) {
-                if cx.may_copy(self.index) {
+                if cx.may_copy(self.index, CopyPurpose::Optional) {
                     let read = self.read_origin(cx, range);
                     self.flatten.step.as_mut().expect("it was there").reading = Some((read, range));
                 }

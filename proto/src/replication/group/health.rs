@@ -65,6 +65,9 @@ impl Group {
             health.note(cx.now, troubled, cx.limits.healthy_after);
             health.refusals.take_if(|_| !refuses);
             self.recheck_rejected_read(cx, slot);
+            if troubled && self.may_be_slowed_by_copies(cx, slot) {
+                cx.pause_copies_for(self.member_at(slot));
+            }
         }
         let is_sealing = matches!(self.phase, Phase::Sealing);
         coverage::hit_if(
@@ -102,6 +105,16 @@ impl Group {
             let enough = self.compared_min(cx);
             self.restart_compare_without(cx, SlotMask::one(slot), SkipReason::Refused, enough);
         }
+    }
+
+    /// Returns true if the member in `slot` is slow, and is not yet due for ejection. If it stays slow for that long
+    /// without copies, they are not the cause, and must not wait for a member that can't be ejected (rule OL3).
+    fn may_be_slowed_by_copies(&self, cx: &Context, slot: Slot) -> bool {
+        let replica = &self.replicas[slot];
+        replica.joined
+            && (replica.behind || self.is_slow(cx, slot))
+            && !self.is_due_for_ejection(cx, slot)
+            && !cx.has_bug(Planted::CopiesIgnoreSlowMember)
     }
 
     fn is_unhealthy(&self, cx: &Context, slot: Slot) -> bool {

@@ -166,3 +166,55 @@ fn late_read_for_a_copy_is_used_if_its_source_has_served_other_reads() {
     assert!(is_used(Planted::Nothing));
     assert_eq!(is_used(Planted::TimeoutByAge), !BUILT_IN);
 }
+
+/// Moves a replica of two to device 2, while a guest writes. Device 0 shares a host with device 2, and responds only
+/// after 300 ms while copies arrive there. Returns whether device 0 was ejected.
+fn move_ejects_busy_neighbour(planted: Planted) -> bool {
+    let limits = ReplicationLimits {
+        planted,
+        copy_blocks: 1,
+        copies_in_flight: 1,
+        slow_needed_min: usual().slow_min,
+        eject_after: Duration::from_secs(5),
+        healthy_after: Duration::from_millis(600),
+        ..usual()
+    };
+    let mut world = World::new(1, Faults::default(), limits);
+    world.copies = 2;
+    world.meta.quorums.allow_single_replica = true;
+    for config in &mut world.meta.configs {
+        config.in_sync.truncate(2);
+    }
+    world.attach();
+    (0..2).for_each(|d| world.connect(0, d));
+    for block in 0..64 {
+        world.submit(0, range(2 * block, 1), true);
+        world.run_slowly_until("written", Duration::from_micros(100), |world| world.is_idle(0));
+    }
+    exchange(&mut world, 0, 1);
+    let (neighbour, target) = (world.devices[0].id, world.devices[2].id);
+    let deadline = world.now + Duration::from_secs(600);
+    while !world.meta.configs[0].in_sync.contains(&target) {
+        assert!(world.now < deadline, "the move does not end");
+        let copies = world.arrived.get("Copy").copied();
+        world.submit(0, range(200, 1), true);
+        world.deliver_meta(0);
+        for d in [1, 1, 2, 2] {
+            world.deliver_to(0, d);
+            world.deliver_back(0, d);
+        }
+        let is_copying = world.arrived.get("Copy").copied() != copies;
+        wait(&mut world, if is_copying { Duration::from_millis(300) } else { STEP });
+        while world.deliver_to(0, 0) || world.deliver_back(0, 0) {}
+        if !world.meta.configs[0].in_sync.contains(&neighbour) {
+            return true;
+        }
+    }
+    false
+}
+
+#[test]
+fn move_pauses_instead_of_getting_a_slow_member_ejected() {
+    assert!(!move_ejects_busy_neighbour(Planted::Nothing));
+    assert_eq!(move_ejects_busy_neighbour(Planted::CopiesIgnoreSlowMember), BUILT_IN);
+}

@@ -20,6 +20,7 @@ use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadResponse};
 use crate::planted::Planted;
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
+use crate::replication::attachment::pace::CopyPurpose;
 use crate::replication::group::copy::job::CopyJob;
 use crate::replication::group::read::bad_blocks;
 use crate::replication::group::{Group, GroupQuery, Phase, Replica, Role, Slot, SlotMask};
@@ -31,10 +32,18 @@ use crate::units::BlockRange;
 const SKIPS_MAX: usize = 32;
 
 impl Group {
-    /// Returns true if the rate limit for background copies allows a copy to start. Copies made during the group's
-    /// initial replica comparison are never throttled.
-    fn may_copy(&self, cx: &mut Context) -> bool {
-        !self.phase.is_serving() || cx.may_copy(self.index)
+    /// Returns true if a copy to `target` may start now. Copies made during the group's initial replica comparison are
+    /// never throttled.
+    fn may_copy(&self, cx: &mut Context, target: Slot) -> bool {
+        let available = self.in_sync.and(self.joined()).len();
+        let purpose = if self.in_sync.contains(target) {
+            CopyPurpose::CatchUp
+        } else if available < usize::from(cx.settings.replicas) {
+            CopyPurpose::Rebuild(self.member_at(target))
+        } else {
+            CopyPurpose::Optional
+        };
+        !self.phase.is_serving() || cx.may_copy(self.index, purpose)
     }
 
     /// Charges a copy of `blocks` blocks to the rate limit for background copies, unless the group is still in its
@@ -136,7 +145,7 @@ impl Group {
         let useless = self.abandoned_members(cx).or(SlotMask::one(target));
         for _ in 0..SKIPS_MAX {
             let replica = &self.replicas[target];
-            if !replica.takes_copy(&cx.limits) || replica.dirty.is_empty() || !self.may_copy(cx) {
+            if !replica.takes_copy(&cx.limits) || replica.dirty.is_empty() || !self.may_copy(cx, target) {
                 return true;
             }
             let replica = &mut self.replicas[target];

@@ -74,6 +74,8 @@ planted! {
     TimeoutByAge = ("timeout-by-age", "host"),
     /// Planted bug: optional copies go on while a member is slow, until it is ejected (rule OL3).
     CopiesIgnoreSlowMember = ("copies-ignore-slow-member", "coordinator"),
+    /// Planted bug: reads go to the member with the lowest estimate although all members are saturated (rule OL4).
+    SaturatedMembersRanked = ("saturated-members-ranked", "coordinator"),
     /// Planted bug: crash recovery accepts the last log record without verifying its data checksums.
     SkipDataChecksum = ("skip-data-checksum", "store"),
     /// Planted bug: blocks are reused while the write that supersedes them is still in flight.

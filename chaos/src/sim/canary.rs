@@ -91,6 +91,7 @@ const HIDDEN: &[Planted] = &[
     Planted::HedgesUnlimited,
     Planted::TimeoutByAge,
     Planted::CopiesIgnoreSlowMember,
+    Planted::SaturatedMembersRanked,
     Planted::MoveUnchecked,
     Planted::HomeInUse,
     Planted::MapPageLeavesEarly,

@@ -178,7 +178,8 @@ pub(crate) struct Member {
     /// The in-flight `Confirm` request to this device, if any, which checks that no other client has taken over the
     /// volume.
     pub(crate) confirming: Option<RequestId>,
-    /// Latency estimate for the device's reads, of all sizes and at any load.
+    /// Latency estimate for the device's reads, of all sizes and at any load. One response counts as at most
+    /// `SATURATED_LATENCY`.
     pub(crate) latency: LatencyEstimate,
     /// The device's reads in flight, and the expected wait of another small one.
     pub(crate) reads: ReadLoad,

@@ -68,6 +68,15 @@ impl ReadLoad {
         }
     }
 
+    pub(crate) fn blocks_in_flight(&self) -> u32 {
+        self.blocks_in_flight
+    }
+
+    /// Returns the time at which the member was last sent a read of any size.
+    pub(crate) fn last_sent_at(&self) -> Time {
+        self.last[0].sent_at.max(self.last[1].sent_at)
+    }
+
     /// Returns true if the member has no read in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.blocks_in_flight == 0 && !self.has_trial_in_flight

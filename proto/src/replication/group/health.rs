@@ -166,7 +166,8 @@ impl Group {
         // A confirmation queues behind the reads of all volumes, so write latencies from an idle period are not a fair
         // baseline.
         let answering = |member: &Member| {
-            let usual = member.latency.expected_ns().max(member.confirm_latency.expected_ns());
+            let reading = member.latency.expected_ns().max(member.reads.response_times.mean_ns());
+            let usual = reading.max(member.confirm_latency.expected_ns());
             writing(member).max(usual).max(confirming(member))
         };
         self.is_far_slower(cx, slot, measured.max(late), writing)

@@ -1,5 +1,5 @@
-//! Selects the member that serves a read, and measures the members that are passed over (rules RD1 and RD2). No safety
-//! rule depends on the choice: the caller supplies the members that may be read.
+//! Selects the member that serves a read, and measures the members that are passed over (rules RD1, RD2 and OL4). No
+//! safety rule depends on the choice: the caller supplies the members that may be read.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use super::{Group, GroupQuery, Slot, SlotMask};
 use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::message::{Blocks, Message, Read};
-use crate::planted::BUILT_IN;
+use crate::planted::{BUILT_IN, Planted};
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::{LatencyEstimate, Member};
 use crate::replication::attachment::read_load::{ReadTicket, is_long};
+use crate::replication::limits::SATURATED_LATENCY;
 use crate::table::Key;
 use crate::units::BlockRange;
 
@@ -23,6 +24,14 @@ impl Group {
     /// device keeps being asked for the stripes that it has already rearranged on disk for sequential reading.
     pub(super) fn best_reader(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let member = |slot: Slot| &cx.members[self.member_at(slot)];
+        let expected_ns = |slot: Slot| member(slot).latency.expected_ns();
+        let fastest = candidates.iter().min_by_key(|slot| (expected_ns(*slot), *slot))?;
+        // Zero means that no latency has been measured yet.
+        let least = expected_ns(fastest);
+        let is_slow = |slot: Slot| least > 0 && expected_ns(slot) > least.saturating_mul(2);
+        if Duration::from_nanos(least) >= SATURATED_LATENCY / 2 && !cx.has_bug(Planted::SaturatedMembersRanked) {
+            return self.least_loaded(cx, candidates.iter().filter(|slot| !is_slow(*slot)).collect(), range);
+        }
         if !is_long(range.count()) {
             let best = candidates
                 .iter()
@@ -34,15 +43,28 @@ impl Group {
             );
             return best;
         }
-        let expected_ns = |slot: Slot| member(slot).latency.expected_ns();
-        let fastest = candidates.iter().min_by_key(|slot| (expected_ns(*slot), *slot))?;
+        let usual = self.member_of_stripe(candidates, range)?;
+        Some(if is_slow(usual) { fastest } else { usual })
+    }
+
+    /// Returns the one of `candidates` that usually serves the long reads of the stripe in which `range` begins.
+    fn member_of_stripe(&self, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let stripe = (range.chunk().0 + range.start() / STRIPE_BLOCKS) as usize;
         let slots = self.replicas.len();
-        let usual = candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)?;
-        // Zero means that no latency has been measured yet.
-        let least = expected_ns(fastest);
-        let is_slow = least > 0 && expected_ns(usual) > least.saturating_mul(2);
-        Some(if is_slow { fastest } else { usual })
+        candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)
+    }
+
+    /// Chooses among members that are all saturated, by the blocks that each is reading for this holder (rule OL4). Equal
+    /// members take turns. A long read stays with the member of its stripe, unless that one's queue is twice as long.
+    fn least_loaded(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
+        let reads = |slot: Slot| &cx.members[self.member_at(slot)].reads;
+        let queue = |slot: Slot| reads(slot).blocks_in_flight();
+        let shortest = candidates
+            .iter()
+            .min_by_key(|slot| (queue(*slot), reads(*slot).last_sent_at()))?;
+        let usual = self.member_of_stripe(candidates, range)?;
+        let keeps_stripe = is_long(range.count()) && queue(usual) <= 2 * queue(shortest) + range.count();
+        Some(if keeps_stripe { usual } else { shortest })
     }
 
     /// Records that a read of `range` goes to none of the members in `passed_over`. Those that are due for a
@@ -77,7 +99,7 @@ impl Member {
     /// `None` for one that has returned no data.
     pub(super) fn end_read(&mut self, ticket: Option<ReadTicket>, took: Option<Duration>) {
         if let Some(took) = took {
-            self.latency.sample(took);
+            self.latency.sample(took.min(SATURATED_LATENCY));
         }
         if let Some(ticket) = ticket {
             self.reads.end(ticket, took);
@@ -91,7 +113,7 @@ impl Member {
             if ticket.is_long() {
                 self.latency = LatencyEstimate::default();
             }
-            self.latency.sample(took);
+            self.latency.sample(took.min(SATURATED_LATENCY));
         }
         self.reads.end_trial(ticket, took);
     }

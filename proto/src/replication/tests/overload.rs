@@ -1,5 +1,6 @@
-//! Slowness alone causes little extra work (rules OL1 to OL3).
+//! Slowness alone causes little extra work (rules OL1 to OL4).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::readers::{reads_sent, settled};
@@ -99,6 +100,24 @@ fn frozen_member_gets_no_new_reads_and_causes_no_hedges_during_an_overload() {
     let [frozen, others @ ..] = read_stripes(&mut world, 10, OVERLOADED);
     assert!(frozen <= 1, "{frozen} reads beyond a trial");
     assert!(others.iter().sum::<usize>() <= 31, "{others:?}");
+}
+
+#[test]
+fn saturated_members_take_turns_with_small_reads() {
+    let members_asked = |planted| {
+        let mut world = attached(ReplicationLimits { planted, ..usual() });
+        read_stripes(&mut world, 3, OVERLOADED);
+        let mut asked = BTreeSet::new();
+        for _ in 0..3 {
+            world.read(0, range(0, 1));
+            asked.extend(world.addressed(0).into_iter().filter(|d| reads_sent(&world)[*d] > 0));
+            wait(&mut world, STEP);
+            while world.deliver_any() {}
+        }
+        asked.len()
+    };
+    assert_eq!(members_asked(Planted::Nothing), 3);
+    assert_eq!(members_asked(Planted::SaturatedMembersRanked) < 3, BUILT_IN);
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod faulty_disk;
 mod inject;
 mod live;
 mod model;
+mod overload;
 mod planted;
 mod size;
 
@@ -100,6 +101,10 @@ enum Command {
     ///
     /// Example: chaos power-cuts --seeds 1000
     PowerCuts(faulty_disk::PowerCutsArgs),
+    /// Simulates three times the load that a cluster can serve, with its links or its disks as the bottleneck
+    ///
+    /// Example: chaos overload
+    Overload(overload::OverloadArgs),
     /// Runs a seed twice and compares the traces byte for byte
     ///
     /// Example: chaos twice --seed 1
@@ -244,6 +249,7 @@ pub(crate) fn main() -> ExitCode {
         Command::Coverage { seeds, threads } => with_bugs(|| check_coverage(which(1, Some(seeds), None, threads))),
         Command::DiskFaults(args) => faulty_disk::disk_faults(&args),
         Command::PowerCuts(args) => faulty_disk::power_cuts(&args),
+        Command::Overload(args) => overload::run(&args),
         Command::Twice { seed, seeds } => twice(seed, seeds),
         Command::Model(args) => model::run(&args),
         Command::Live(args) => live::run(&args),

@@ -465,6 +465,11 @@ impl Disk {
         };
     }
 
+    /// Sets the transfer time of each block, during which the disk serves no other one.
+    pub fn set_block_time(&mut self, block_time: Duration) {
+        self.options.block_time = block_time;
+    }
+
     /// Begins or ends one fault that makes the disk stuck. After the last one, returns the operations to complete now.
     pub fn stuck(&mut self, begin: bool) -> Vec<DiskToken> {
         self.stuck = if begin {

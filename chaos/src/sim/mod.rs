@@ -42,6 +42,7 @@ mod operations;
 pub mod options;
 mod outage;
 mod overflow;
+pub mod overload;
 mod partitions;
 pub mod power_cuts;
 mod probe;

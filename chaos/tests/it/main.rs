@@ -11,6 +11,7 @@ mod initiators;
 mod mirrors;
 mod model;
 mod netns;
+mod overload;
 mod shim;
 mod sim;
 mod stop;

@@ -8,6 +8,7 @@ use cairn_allocator as _;
 use cairn_benches::backups::{self, BackupsOptions};
 use cairn_benches::compression::{self, CompressionOptions};
 use cairn_benches::limits::{self, LimitsOptions};
+use cairn_benches::link::{self, LinkOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::migrate::{self, MigrateOptions};
@@ -51,6 +52,8 @@ enum Benches {
     Model(ModelOptions),
     /// How exact the limits of a volume are. Example: cairn-benches limits
     Limits(LimitsOptions),
+    /// The bytes that reads, writes and rebuilds put on a link of 1 Gb/s. Example: cairn-benches link
+    Link(LinkOptions),
     /// A full volume of 1 TiB on hollow devices; needs root. Example: cairn-benches size
     Size(SizeOptions),
     /// What snapshots and clones cost. Example: cairn-benches snapshots
@@ -288,6 +291,7 @@ pub(crate) fn main() -> ExitCode {
         Benches::Meta(options) => meta::run(&options),
         Benches::Model(options) => model::run(&options),
         Benches::Limits(options) => limits::run(&options),
+        Benches::Link(options) => link::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Backups(options) => backups::run(&options),
         Benches::Mirror(options) => mirror::run(&options),

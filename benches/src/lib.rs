@@ -27,6 +27,7 @@ pub mod cost;
 pub mod fan_out;
 pub mod library;
 pub mod limits;
+pub mod link;
 pub mod matrix;
 pub mod meta;
 pub mod migrate;

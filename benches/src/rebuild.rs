@@ -202,7 +202,8 @@ fn shown(dev: &Dev, volume: &str) -> Option<Value> {
     json(dev, &["volume", "show", volume])
 }
 
-fn json(dev: &Dev, args: &[&str]) -> Option<Value> {
+/// Runs a command with `--json`. Returns `None` if it prints no JSON.
+pub(crate) fn json(dev: &Dev, args: &[&str]) -> Option<Value> {
     let output = dev.cairn(args).arg("--json").output().ok()?;
     serde_json::from_slice(&output.stdout).ok()
 }

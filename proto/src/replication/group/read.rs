@@ -214,6 +214,10 @@ impl Group {
             return self.finish_read(cx, read);
         }
         self.send_read(cx, read);
+        if self.io.reads_wait && self.io.reads.get(&read).is_some_and(|state| state.queried.is_empty()) {
+            // The read may have no source until the members are compared again.
+            self.touch(cx);
+        }
     }
 
     /// Completes a read that was issued while the replicas were still being compared, with the result `found`. First
@@ -436,11 +440,15 @@ impl Group {
             let mut members = self.in_sync.iter();
             members.any(|slot| self.replicas[slot].holds_all(block, is_shown))
         };
+        // Without damage, only a comparison can find a source. With damage it may find none, and must not run in a loop.
+        let is_old_enough = |state: &ReadState| {
+            cx.now.saturating_since(state.submitted_at) >= cx.limits.health_interval || self.is_undamaged()
+        };
         let is_starved = |state: &ReadState| {
             state.queried.is_empty()
                 && state.result.is_none()
                 && state.status.is_none()
-                && cx.now.saturating_since(state.submitted_at) >= cx.limits.health_interval
+                && is_old_enough(state)
                 && !blocks_of(state.range).all(is_held)
         };
         self.io.reads_wait && self.io.reads.values().any(is_starved)
@@ -462,20 +470,24 @@ impl Group {
                 && state.blank.is_none()
                 && blocks_of(state.range).take(needed as usize).any(is_overestimated)
         };
-        // After damage or lost commits the maps may be right, and a member that is away may have the only good copy.
-        let is_intact = |slot: Slot| {
+        let is_overdue = |state: &&ReadState| cx.waited(state.submitted_at) >= BLOCKED_READ_TIMEOUT;
+        self.io.reads.values().take_while(is_overdue).any(is_blocked)
+            // After damage or lost commits the maps may be right, and a member that is away may have the only good copy.
+            && self.is_undamaged()
+            // A comparison waits for the outcome of a proposed change, which would stop all I/O while meta is down.
+            && self.change.is_none_or(|change| change.step == Step::Planned)
+            && !cx.has_bug(Planted::BlockedReadWaits)
+    }
+
+    /// Returns true if no in-sync member has damaged blocks, writes in doubt, lost commits or unknown content.
+    pub(super) fn is_undamaged(&self) -> bool {
+        self.in_sync.iter().all(|slot| {
             let replica = &self.replicas[slot];
             !replica.stale
                 && !replica.has_lost_commits
                 && replica.damaged.len() == 0
                 && replica.doubts.writes().is_empty()
-        };
-        let is_overdue = |state: &&ReadState| cx.waited(state.submitted_at) >= BLOCKED_READ_TIMEOUT;
-        self.io.reads.values().take_while(is_overdue).any(is_blocked)
-            && self.in_sync.iter().all(is_intact)
-            // A comparison waits for the outcome of a proposed change, which would stop all I/O while meta is down.
-            && self.change.is_none_or(|change| change.step == Step::Planned)
-            && !cx.has_bug(Planted::BlockedReadWaits)
+        })
     }
 
     /// Sends every read that has no request in flight to a member.

@@ -7,7 +7,7 @@ use super::usual;
 use super::world::World;
 use crate::message::Message;
 use crate::replication::limits::{TRIAL_INTERVAL, TRIAL_READS_MIN};
-use crate::replication::{Operation, Pace};
+use crate::replication::{Operation, Pace, ReplicationLimits};
 
 const STRIPE: u32 = 256;
 
@@ -173,6 +173,29 @@ fn blocks_that_no_single_member_holds_are_read_from_several() {
     }
     assert_eq!(world.arrived.get("Copy"), None, "no replica had to come first");
     world.history.check().unwrap();
+}
+
+#[test]
+fn read_that_all_overflowed_maps_list_waits_neither_for_paused_nor_for_failed_copies() {
+    for has_failed_copy in [false, true] {
+        let mut world = attached(ReplicationLimits {
+            dirty_runs_max: 1,
+            ..usual()
+        });
+        world.pace(0, Pace::Paused);
+        misses(&mut world, 0, &[0, 2]);
+        if has_failed_copy {
+            world.pace(0, Pace::Unlimited);
+            world.pace(0, Pace::Paused);
+            let source = world.addressed(0)[0];
+            misses(&mut world, source, &[]);
+        }
+        misses(&mut world, 1, &[4, 6]);
+        misses(&mut world, 2, &[8, 10]);
+        world.read(0, range(20, 1));
+        while world.deliver_any() {}
+        assert!(world.is_idle(0), "a copy has failed: {has_failed_copy}");
+    }
 }
 
 #[test]

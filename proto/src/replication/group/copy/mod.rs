@@ -367,8 +367,11 @@ impl Group {
     /// happens when all usable members are available, yet none is known to have what another lacks, because the
     /// client's bounded record of each member's missing blocks overestimates them (DESIGN.md, "Write and catch up").
     fn drain_if_stalled(&mut self, cx: &mut Context) {
-        let is_copying =
-            |replica: &Replica| !replica.jobs.is_empty() || replica.copy_paused.is_some_and(|until| cx.now < until);
+        // The pause after a failed copy is worth waiting for, unless no copy could give a waiting read its source.
+        let awaits_retries = !(self.is_undamaged() && self.has_starved_read(cx));
+        let is_copying = |replica: &Replica| {
+            !replica.jobs.is_empty() || awaits_retries && replica.copy_paused.is_some_and(|until| cx.now < until)
+        };
         if !self.may_drain(cx) || self.drain_waits_for(cx, is_copying) {
             return;
         }

@@ -221,6 +221,14 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         reason: TWO_FAULTY_DISKS,
     },
     Exclusion {
+        one: parts![F::Outages],
+        other: &[Part::Case("other faults before an outage that begins with an ejected node (`is_degraded_pending`)")],
+        reason: Reason::Contradiction(
+            "That outage scripts the state in which the power fails. Other faults start at its power cut, and meet all \
+             later outages.",
+        ),
+    },
+    Exclusion {
         one: parts![K::ReadError, K::WriteError],
         other: &[Part::Case("errors of a second device (`device_errors`)")],
         reason: TWO_FAULTY_DISKS,

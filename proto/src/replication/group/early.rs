@@ -14,6 +14,7 @@
 //! group is served.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use super::content::{MergedReads, NewestBlock, OldContent};
 use super::read::bad_blocks;
@@ -27,7 +28,7 @@ use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
 use crate::replication::limits::WRITE_BACK_BASES_MAX;
-use crate::replication::limits::{EARLY_WRITE_BLOCKS_MAX, LIST_TIMEOUT};
+use crate::replication::limits::{EARLY_WRITE_BLOCKS_MAX, LIST_TIMEOUT, STALL_MIN, STALL_RESPONSE_FACTOR};
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -96,6 +97,8 @@ struct EarlyRead {
     /// Id of the first request sent after this read started.
     began: RequestId,
     began_at: Time,
+    /// Time that the read had taken when enough members had responded.
+    quorum_time: Option<Duration>,
     /// Members to which the read was sent.
     queried: SlotMask,
     /// Members whose response is still outstanding.
@@ -305,6 +308,7 @@ impl Group {
             range,
             began: cx.requests.next(),
             began_at: cx.now,
+            quorum_time: None,
             queried: SlotMask::NONE,
             awaited: SlotMask::NONE,
             responded: SlotMask::NONE,
@@ -380,7 +384,12 @@ impl Group {
             true => 1,
             false => cx.settings.quorums.seal(self.in_sync.len()),
         };
-        let until = cx.after_waiting(state.began_at, cx.limits.reconcile_timeout);
+        let began_at = state.began_at;
+        if responded.len() >= needed {
+            let state = self.io.early.reads.get_mut(&read).expect("it was there");
+            state.quorum_time.get_or_insert(cx.waited(began_at));
+        }
+        let until = cx.after_waiting(began_at, self.early_read_timeout(cx, read));
         let is_overdue = until <= cx.now;
         if !awaited.is_empty() && !is_overdue {
             cx.timers.set_if_earlier(Timer::Early(self.index), until);
@@ -396,6 +405,20 @@ impl Group {
         self.send_early_read(cx, read, self.witnesses());
         if responded.or(self.io.early.reads[&read].awaited).len() < needed {
             self.defer_read(cx, read);
+        }
+    }
+
+    /// Returns the time for which the early read `read` waits for all members. Their responses may save a write-back, but
+    /// a running guest must not wait for one stalled member if the others can decide the read (promise 4).
+    fn early_read_timeout(&self, cx: &Context, read: u64) -> Duration {
+        let state = &self.io.early.reads[&read];
+        let can_go_on =
+            self.startup.is_repeated && !state.merged.has_damage() && self.is_undamaged() && !self.has_full_member(cx);
+        match state.quorum_time.filter(|_| can_go_on) {
+            Some(took) => STALL_MIN
+                .max(took * STALL_RESPONSE_FACTOR)
+                .min(cx.limits.reconcile_timeout),
+            None => cx.limits.reconcile_timeout,
         }
     }
 

@@ -96,6 +96,8 @@ pub(super) struct StartupState {
     pub(super) may_have_dropped_own_writes: bool,
     /// Time before which no review of a damaged write starts, because the last one failed.
     pub(super) review_paused: Time,
+    /// True if the group has been served before, so that this comparison interrupts a running guest.
+    pub(super) is_repeated: bool,
 }
 
 /// A group's queued and in-flight guest operations.

@@ -248,7 +248,10 @@ impl Group {
         );
         coverage::hit_if(!refilled.is_empty(), Mark::RevertedMemberRefilled);
         self.renew_after_dropped_writes(cx);
-        self.startup = StartupState::default();
+        self.startup = StartupState {
+            is_repeated: true,
+            ..StartupState::default()
+        };
         self.phase = Phase::Serving;
         for slot in self.in_sync.minus(refilled).iter() {
             self.trust(cx, slot);

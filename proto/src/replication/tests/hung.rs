@@ -388,6 +388,22 @@ fn read_does_not_wait_for_a_hung_member_when_dirty_maps_have_overflowed() {
 }
 
 #[test]
+fn read_during_a_repeated_comparison_waits_under_100_ms_for_a_hung_member() {
+    let mut world = with_overflowed_maps(3, false, Planted::Nothing);
+    world.read(0, range(1, 2));
+    let is_read_sent = |world: &World| {
+        let mut sent = world.holders[0].links[2].to_device.iter();
+        sent.any(|(_, message)| matches!(message, Message::Read(read) if read.range == range(1, 2)))
+    };
+    world.run_until("the read is served early", is_read_sent);
+    assert_eq!(world.status(0)[0].phase, GroupPhase::Reconciling);
+    let began = world.now;
+    world.run_until("read", |world| world.is_idle(0));
+    assert!(world.now.saturating_since(began) < Duration::from_millis(100));
+    world.history.check().unwrap();
+}
+
+#[test]
 fn blocked_read_does_not_stop_writes_while_a_membership_change_is_unresolved() {
     let mut world = with_overflowed_maps(2, false, Planted::Nothing);
     // No member can be ejected, but the destination of a move can join. Meta fails when that is proposed.

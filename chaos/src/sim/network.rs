@@ -596,8 +596,8 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// Lets the first item of a direction arrive, or transfers its next segment. Afterwards the next item of the backlog
-    /// is due, unless the direction is busy.
+    /// Lets the first item of a direction arrive, or transfers its next segment. Afterwards the next item of the
+    /// backlog is due, unless the direction is busy.
     fn advance(&mut self, now: Time, link: Link, at: Side) -> Option<(Process, Delivery<M>)> {
         let delivery = self.arrive(now, link, at);
         if let Some(connection) = self.links.get_mut(&link) {

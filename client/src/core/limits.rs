@@ -117,8 +117,8 @@ pub const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of per-chunk bitmaps that one clone loads from devices at the same time. A bitmap records which
 /// blocks have been written, and so whether a read goes to the clone or to its origin snapshot.
 pub const MAP_FILLS_MAX: usize = 4;
-/// Minimum delay after which a clone's slow read of its origin is also sent to another replica. Other snapshot reads wait
-/// [`SNAPSHOT_TIMEOUT`].
+/// Minimum delay after which a clone's slow read of its origin is also sent to another replica. Other snapshot reads
+/// wait [`SNAPSHOT_TIMEOUT`].
 pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
 /// Interval at which the replicas and the metadata servers are retried while a snapshot can't be read.
 pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);

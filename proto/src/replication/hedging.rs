@@ -72,8 +72,8 @@ impl ResponseTimes {
         STALL_MIN.max(self.gap.usual_max().saturating_mul(STALL_GAP_FACTOR))
     }
 
-    /// Forgets the estimates if the replica had been idle for long before a read that has waited for `waited`, so that a
-    /// past overload does not delay hedges.
+    /// Forgets the estimates if the replica had been idle for long before a read that has waited for `waited`, so that
+    /// a past overload does not delay hedges.
     fn unless_outdated(self, waited: Duration, since_response: Duration) -> ResponseTimes {
         match since_response.saturating_sub(waited) < RESPONSE_TIMES_IDLE_MAX {
             true => self,
@@ -82,7 +82,8 @@ impl ResponseTimes {
     }
 }
 
-/// A token bucket for duplicate reads. Completed reads fill it with 5 % of their number and of their size. It starts full.
+/// A token bucket for duplicate reads. Completed reads fill it with 5 % of their number and of their size. It starts
+/// full.
 #[derive(Clone, Copy, Debug)]
 pub struct HedgeBudget {
     /// Completed reads that no duplicate has used up yet.

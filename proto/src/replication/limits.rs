@@ -186,14 +186,15 @@ pub(super) const TRIAL_READS_MIN: u32 = 32;
 /// Number of blocks that must be read to pay for one block of a hedge or a trial read (rule OL1).
 pub(super) const READS_PER_DUPLICATE: u32 = 20;
 
-/// Maximum size of the duplicate reads that can be saved up, in blocks: one trial read and one hedge of the largest size.
+/// Maximum size of the duplicate reads that can be saved up, in blocks: one trial read and one hedge of the largest
+/// size.
 pub(super) const HEDGE_CREDIT_BLOCKS_MAX: u32 = 2 * FRAME_BLOCKS_MAX;
 
 /// Maximum number of duplicate reads that can be saved up. Small ones cost a hard disk almost as much as large ones.
 pub(super) const HEDGE_CREDIT_READS_MAX: u32 = 4;
 
-/// Response time at which a replica counts as saturated. If all are, a hedge can't help (rule OL1). Longer times are not
-/// used to rank members, because they show the length of a queue and not the speed of a member (rule OL4).
+/// Response time at which a replica counts as saturated. If all are, a hedge can't help (rule OL1). Longer times are
+/// not used to rank members, because they show the length of a queue and not the speed of a member (rule OL4).
 pub(super) const SATURATED_LATENCY: Duration = Duration::from_millis(200);
 
 /// Multiple of the usual time between a replica's responses after which its silence counts as a stall. The reads of a

@@ -105,8 +105,8 @@ impl Peer {
     }
 
     /// Returns the earliest time at which this connection to a source device, or one of its fetches, times out.
-    /// `any_progressed_at` is the last progress of any source. This runs in every event loop iteration, so it checks only
-    /// the oldest fetches, which is enough because all have the same timeout.
+    /// `any_progressed_at` is the last progress of any source. This runs in every event loop iteration, so it checks
+    /// only the oldest fetches, which is enough because all have the same timeout.
     fn next_deadline(&self, any_progressed_at: Time, limits: &HostLimits) -> Time {
         let waiting = self.waiting.front();
         let waiting = waiting.map(|pending| deadline(pending.queued_at, any_progressed_at, limits));

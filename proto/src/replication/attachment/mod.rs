@@ -250,8 +250,8 @@ impl Coordinator {
         self.follow_up(about);
     }
 
-    /// Fires all timers that are due at `now`. `connections` tells a stalled device from a busy one. Afterwards the caller
-    /// must drain `poll_action`.
+    /// Fires all timers that are due at `now`. `connections` tells a stalled device from a busy one. Afterwards the
+    /// caller must drain `poll_action`.
     pub fn handle_timeout(&mut self, now: Time, connections: &ConnectionTimes<'_>) {
         self.advance(now);
         while let Some(timer) = self.cx.timers.pop_due(now) {

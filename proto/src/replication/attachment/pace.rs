@@ -153,8 +153,8 @@ pub(crate) struct CopyPace {
 }
 
 /// Returns the first time, from `now` on, at which copies ignore the pauses for slow members. They do so for a fifth of
-/// the time, so that a member that is slow again and again can't stop them for ever. Each such period is half as long as
-/// `eject_after`, so it gets no member ejected.
+/// the time, so that a member that is slow again and again can't stop them for ever. Each such period is half as long
+/// as `eject_after`, so it gets no member ejected.
 fn next_unpaused_time(now: Time, eject_after: Duration) -> Time {
     let unpaused_ns = (eject_after.as_nanos() as u64 / 2).max(1);
     let cycle_ns = 5 * unpaused_ns;
@@ -165,8 +165,8 @@ fn next_unpaused_time(now: Time, eject_after: Duration) -> Time {
 }
 
 impl Context {
-    /// Pauses the copies that can wait and that may be the reason why `member` is slow. The pause lasts until the member
-    /// would count as healthy again (rule OL3).
+    /// Pauses the copies that can wait and that may be the reason why `member` is slow. The pause lasts until the
+    /// member would count as healthy again (rule OL3).
     pub(crate) fn pause_copies_for(&mut self, member: MemberId) {
         let until = self.now + self.limits.health_interval * 2 + self.limits.healthy_after;
         self.members[member].rebuild_paused_until = until;

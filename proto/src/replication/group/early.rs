@@ -408,8 +408,8 @@ impl Group {
         }
     }
 
-    /// Returns the time for which the early read `read` waits for all members. Their responses may save a write-back, but
-    /// a running guest must not wait for one stalled member if the others can decide the read (promise 4).
+    /// Returns the time for which the early read `read` waits for all members. Their responses may save a write-back,
+    /// but a running guest must not wait for one stalled member if the others can decide the read (promise 4).
     fn early_read_timeout(&self, cx: &Context, read: u64) -> Duration {
         let state = &self.io.early.reads[&read];
         let can_go_on =

@@ -91,7 +91,8 @@ impl Group {
         }
     }
 
-    /// Returns true if the budget allows a hedge of `read` to one of `others`, or if going on with that read sends no duplicate.
+    /// Returns true if the budget allows a hedge of `read` to one of `others`, or if going on with that read sends no
+    /// duplicate.
     fn try_spend_budget(&self, cx: &mut Context, read: u64, waited: Duration, others: SlotMask) -> bool {
         let state = &self.io.reads[&read];
         // Giving up a read-ahead is a hedge too, because the guest then reads the same blocks again.

@@ -440,7 +440,8 @@ impl Group {
             let mut members = self.in_sync.iter();
             members.any(|slot| self.replicas[slot].holds_all(block, is_shown))
         };
-        // Without damage, only a comparison can find a source. With damage it may find none, and must not run in a loop.
+        // Without damage, only a comparison can find a source. With damage it may find none, and must not run in a
+        // loop.
         let is_old_enough = |state: &ReadState| {
             cx.now.saturating_since(state.submitted_at) >= cx.limits.health_interval || self.is_undamaged()
         };
@@ -472,7 +473,8 @@ impl Group {
         };
         let is_overdue = |state: &&ReadState| cx.waited(state.submitted_at) >= BLOCKED_READ_TIMEOUT;
         self.io.reads.values().take_while(is_overdue).any(is_blocked)
-            // After damage or lost commits the maps may be right, and a member that is away may have the only good copy.
+            // After damage or lost commits the maps may be right, and a member that is away may have the only good
+            // copy.
             && self.is_undamaged()
             // A comparison waits for the outcome of a proposed change, which would stop all I/O while meta is down.
             && self.change.is_none_or(|change| change.step == Step::Planned)

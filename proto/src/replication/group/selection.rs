@@ -54,8 +54,9 @@ impl Group {
         candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)
     }
 
-    /// Chooses among members that are all saturated, by the blocks that each is reading for this holder (rule OL4). Equal
-    /// members take turns. A long read stays with the member of its stripe, unless that one's queue is twice as long.
+    /// Chooses among members that are all saturated, by the blocks that each is reading for this holder (rule OL4).
+    /// Equal members take turns. A long read stays with the member of its stripe, unless that one's queue is twice as
+    /// long.
     fn least_loaded(&self, cx: &Context, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let reads = |slot: Slot| &cx.members[self.member_at(slot)].reads;
         let queue = |slot: Slot| reads(slot).blocks_in_flight();

@@ -243,7 +243,7 @@ struct FioArguments {
     size: String,
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// The `cairn` program of another build, measured as one more target: what a change gives.
+    /// The `cairn` program of another build, compared with the target `cairn`: what a change gives.
     #[arg(long)]
     before: Option<PathBuf>,
     /// Measure what an encrypted volume costs: short for `--targets cairn-encrypted,cairn`.

@@ -227,7 +227,9 @@ impl<'a> Plan<'a> {
         };
         let mut targets = options.targets.clone();
         if options.before.is_some() {
-            targets.insert(targets.len().min(1), Kind::CairnBefore);
+            // The other build is measured over NBD, so its ratio means something only beside this build over NBD.
+            targets.retain(|kind| *kind != Kind::Cairn);
+            targets.splice(..0, [Kind::Cairn, Kind::CairnBefore]);
         }
         if is_aged && targets.contains(&Kind::CairnVhost) {
             targets.insert(1, Kind::CairnFresh);

@@ -291,6 +291,9 @@ impl World {
         cluster.advertise(HIT, proxy.address());
         cluster.begin()?;
         cluster.create_volume(VOLUME, SIZE)?;
+        // This process keeps the volume attached while fio uses it, so it has two guests.
+        let shared = cluster.ask(&["volume", "set", VOLUME, "--shared"]);
+        anyhow::ensure!(shared.is_success(), "the volume can't be shared: {}", shared.json);
         start(&mut cluster, Part::Export(1))?;
         let socket = cluster.socket(1);
         let target = Target::Nbd(cairn_testkit::nbd::uri(&socket, VOLUME));

@@ -38,6 +38,10 @@ fn seeds_for(mark: Mark) -> Overrides {
         Mark::UnacknowledgedDamageReplaced | Mark::DamagedReadWaits | Mark::LastMemberLosesBlock => {
             Overrides::only(general, &[F::Outages, F::CorruptData])
         }
+        Mark::LateReplicaReinstated => Overrides {
+            replicas: Some(2),
+            ..Overrides::only(&[S::Corruption], &[F::Recovery, F::LastingPartition])
+        },
         Mark::CloneWaitsForOrigin => Overrides::only(general, &[F::Recovery, F::Snapshots]),
         Mark::RecoveryDropsConfirmation => Overrides::only(general, &[F::Recovery, F::ReplicaChanges]),
         Mark::ReadyAttemptOverdue => Overrides::only(general, &[F::Snapshots]),

@@ -56,8 +56,8 @@ impl World {
     }
 
     /// Whether a rebuild has replaced the intact replica of `block`, in a volume with two replicas. That is so if the
-    /// leader has taken a replica off a healthy device that was down, cut off or declared lost (rule FD8), and that
-    /// device has not been back for `REINSTATE_BOUND` yet.
+    /// leader has moved a replica off a healthy device that was down or declared lost (rule FD8), and that device has
+    /// not been back for `REINSTATE_BOUND` yet.
     fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
         let position = self.index_of(volume);
         if self.volumes[position].created.volume.replicas != 2 {
@@ -76,21 +76,15 @@ impl World {
             });
             changes.next() == Some(true)
         };
-        state.events().any(|(id, event)| {
-            let (index, replaced) = match &event.details {
-                EventDetails::Moving { group, from, .. } => (*group, from.uuid),
-                EventDetails::Replaced { group, lost, .. } => (*group, lost.uuid),
-                _ => return false,
-            };
-            let cause = event.cause();
-            let was_cut_off = cause.contains("a network path that its replica needs is failing");
-            let is_back = (0..self.options.nodes)
-                .any(|node| self.setup.device(node).uuid == replaced && self.has_long_been_back(node))
-                && !(was_cut_off && self.was_partitioned_within(REINSTATE_BOUND));
-            (event.volume, index) == (Some(group.volume), group.index)
-                && replaced != corrupting
-                && (cause.starts_with("the device was down") || was_cut_off || was_declared_lost(replaced, id))
-                && !is_back
+        state.events().any(|(id, event)| match &event.details {
+            EventDetails::Moving { group: index, from, .. } => {
+                (event.volume, *index) == (Some(group.volume), group.index)
+                    && from.uuid != corrupting
+                    && (event.cause().starts_with("the device was down") || was_declared_lost(from.uuid, id))
+                    && !(0..self.options.nodes)
+                        .any(|node| self.setup.device(node).uuid == from.uuid && self.has_long_been_back(node))
+            }
+            _ => false,
         })
     }
 

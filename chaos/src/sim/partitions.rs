@@ -98,7 +98,6 @@ impl World {
         };
         *self.faulting.counts.entry("lasting-partition").or_default() += 1;
         self.note(format_args!("{kind:?}: {} and node-{}", subject.client, subject.node));
-        self.partitioned_until = Some(Time::MAX);
         match kind {
             Partition::OneNode => self.cut_one_node(&subject)?,
             Partition::NoSpare => self.cut_node_and_spares(&subject)?,
@@ -106,7 +105,6 @@ impl World {
             Partition::NodeCutOff => self.cut_node_off(&subject)?,
         }
         self.healed = self.healed_now(kind, &subject);
-        self.partitioned_until = Some(self.now());
         self.net.heal(self.now());
         self.collect_network();
         for client in 0..self.options.clients {
@@ -115,12 +113,6 @@ impl World {
         self.read_everything()?;
         self.reach(Goal::Members)?;
         self.check_health()
-    }
-
-    /// Whether the seed's lasting partition is in place, or has healed less than `span` ago.
-    pub(super) fn was_partitioned_within(&self, span: Duration) -> bool {
-        self.partitioned_until
-            .is_some_and(|end| self.now().saturating_since(end) < span)
     }
 
     /// Describes the partition that is about to heal, if it has cut its client off from several nodes.

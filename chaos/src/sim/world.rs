@@ -178,8 +178,6 @@ pub struct World {
     pub(super) attaches: Vec<(VolumeId, Time)>,
     /// The end of the seed's lasting partition, if more than one node was at fault in it.
     pub(super) healed: Option<super::partitions::Healed>,
-    /// The time at which the lasting partition has healed; `Time::MAX` while it is in place, and `None` before.
-    pub(super) partitioned_until: Option<Time>,
     pub(super) names: super::names::Names,
     pub(super) devices: super::devices::Devices,
     pub(super) faulting: super::faulting::Faulting,
@@ -233,7 +231,6 @@ impl World {
             history: History::default(),
             attaches: Vec::new(),
             healed: None,
-            partitioned_until: None,
             names: super::names::Names::new(seed),
             devices: super::devices::Devices::new(seed),
             faulting: super::faulting::Faulting::new(&options),

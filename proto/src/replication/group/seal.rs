@@ -257,6 +257,11 @@ impl Group {
             self.trust(cx, slot);
         }
         refilled.iter().for_each(|slot| self.member_lost_commits(cx, slot));
+        // A device that was about to stand in has kept its higher versions, in case a missing member returned. Only
+        // another comparison rolls them back (rule 21).
+        for replica in self.replicas.values_mut().filter(|replica| replica.higher) {
+            replica.distrust();
+        }
         cx.schedule_view_check();
         self.io.draining = false;
         self.advance_stable(cx.holder.generation);

@@ -1232,3 +1232,28 @@ fn member_that_reports_a_lost_index_is_ejected_if_another_is_intact() {
     assert!(is_ejected(&[A]));
     assert!(!is_ejected(&[A, B, C]));
 }
+
+#[test]
+fn stand_in_with_a_discarded_write_is_admitted_if_a_reverted_member_returns_first() {
+    let (mut world, h) = discarded_write_on(C);
+    let acknowledged = value(&world, B);
+    write(&mut world, h, 7, 1);
+    world.abandon(h);
+    world.crash(A);
+    world.devices[A].mark_lost_commits();
+    world.restart(C);
+    let h = attach(&mut world);
+    // c has been compared with b, and waits for its copy of block 7.
+    let is_copy = |message: &Message| matches!(message, Message::Copy(_) | Message::Fetch(_));
+    world.run_until("c is being filled", |world| {
+        world.holders[h].links[C].to_device.iter().any(|(_, it)| is_copy(it))
+    });
+    come_back(&mut world, h, A);
+    world.frozen = Some(C);
+    world.run_until("served", |world| world.status(h)[0].phase == GroupPhase::Serving);
+    assert!(world.meta.configs[0].joining.contains(&world.devices[C].id));
+    world.frozen = None;
+    world.run_until("c is admitted", |world| is_in_sync(world, C));
+    check_healed(&mut world, h);
+    assert_eq!([A, B, C].map(|d| value(&world, d)), [acknowledged; 3]);
+}

@@ -20,7 +20,7 @@ use crate::message::{Confirm, DeviceStart, Failed, Message, Seal};
 use crate::replication::GroupConfig;
 use crate::replication::api::{Notice, RequestId};
 use crate::replication::group::{Slot, SlotMask};
-use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits};
+use crate::replication::limits::{CUT_PAIRS_MAX, ReplicationLimits, STALL_MIN};
 use crate::table::{Key, Table};
 use crate::time::Time;
 
@@ -330,12 +330,11 @@ impl LatencyEstimate {
         self.mean_ns
     }
 
-    /// Returns the time to wait for a response before hedging the request to another member.
+    /// Returns the time to wait for a response before hedging the request to another member. Without a sample
+    /// this is the shortest stall, because the member may be frozen before its first read.
     pub(crate) fn hedge_after(&self, limits: &ReplicationLimits) -> Duration {
-        if self.mean_ns == 0 {
-            return limits.hedge_max;
-        }
-        self.usual_max().clamp(limits.hedge_min, limits.hedge_max)
+        let usual = if self.mean_ns == 0 { STALL_MIN } else { self.usual_max() };
+        usual.clamp(limits.hedge_min, limits.hedge_max)
     }
 
     /// Returns the time within which nearly all responses arrive: the mean plus four deviations, as in TCP's
@@ -709,7 +708,7 @@ mod tests {
     fn hedge_delay_follows_measured_latency() {
         let limits = ReplicationLimits::DEFAULT;
         let mut latency = LatencyEstimate::default();
-        assert_eq!(latency.hedge_after(&limits), limits.hedge_max);
+        assert_eq!(latency.hedge_after(&limits), STALL_MIN);
         for _ in 0..100 {
             latency.sample(Duration::from_millis(10));
         }

@@ -71,6 +71,17 @@ fn reads_leave_a_frozen_member_within_100_ms_although_the_budget_is_empty() {
 }
 
 #[test]
+fn first_read_of_an_attachment_leaves_a_frozen_member_within_100_ms() {
+    let mut world = attached(usual());
+    let began = world.now;
+    world.read(0, range(0, 1));
+    world.frozen = reads_sent(&world).iter().position(|sent| *sent > 0);
+    assert!(world.frozen.is_some());
+    world.run_until("read", |world| world.is_idle(0));
+    assert!(world.now.saturating_since(began) < Duration::from_millis(100));
+}
+
+#[test]
 fn reads_leave_the_queue_of_a_member_that_has_become_slow_within_100_ms() {
     let mut world = settled();
     read_stripes(&mut world, 20, Duration::from_micros(100));

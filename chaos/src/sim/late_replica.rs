@@ -55,12 +55,12 @@ impl World {
         *self.errors.entry("DamagedUntilReturn".to_string()).or_default() += 1;
     }
 
-    /// Whether a rebuild has replaced the intact replica of `block`, in a volume with two replicas. That is so if the
-    /// leader has moved a replica off a healthy device that was down or declared lost (rule FD8), and that device has
-    /// not been back for `REINSTATE_BOUND` yet.
+    /// Whether a rebuild has replaced the intact replica of `block`, in a volume that may have only two replicas. That
+    /// is so if the leader has taken a replica off a healthy device that was down or declared lost (rule FD8), and that
+    /// device has not been back for `REINSTATE_BOUND` yet.
     fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
         let position = self.index_of(volume);
-        if self.volumes[position].created.volume.replicas != 2 {
+        if self.volumes[position].created.volume.replicas > 2 {
             return false;
         }
         let group = self.group_at(position, block);
@@ -76,15 +76,19 @@ impl World {
             });
             changes.next() == Some(true)
         };
-        state.events().any(|(id, event)| match &event.details {
-            EventDetails::Moving { group: index, from, .. } => {
-                (event.volume, *index) == (Some(group.volume), group.index)
-                    && from.uuid != corrupting
-                    && (event.cause().starts_with("the device was down") || was_declared_lost(from.uuid, id))
-                    && !(0..self.options.nodes)
-                        .any(|node| self.setup.device(node).uuid == from.uuid && self.has_long_been_back(node))
-            }
-            _ => false,
+        state.events().any(|(id, event)| {
+            // An in-sync replica is moved. An ejected one is replaced, or released if the group is complete without it.
+            let (index, replaced) = match &event.details {
+                EventDetails::Moving { group, from, .. } => (*group, from.uuid),
+                EventDetails::Replaced { group, lost, .. } => (*group, lost.uuid),
+                EventDetails::Released { group, device } => (*group, device.uuid),
+                _ => return false,
+            };
+            let is_back = |node| self.setup.device(node).uuid == replaced && self.has_long_been_back(node);
+            (event.volume, index) == (Some(group.volume), group.index)
+                && replaced != corrupting
+                && (event.cause().starts_with("the device was down") || was_declared_lost(replaced, id))
+                && !(0..self.options.nodes).any(is_back)
         })
     }
 

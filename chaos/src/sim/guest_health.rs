@@ -100,7 +100,7 @@ impl GuestHealth {
         };
         match request {
             ClientRequest::Open(handle, id) => drop(self.disks.insert((client, *handle), disk(*id))),
-            ClientRequest::OpenSnapshot(handle, snapshot) => {
+            ClientRequest::OpenSnapshot(handle, snapshot, _) => {
                 drop(self.disks.insert((client, *handle), disk(snapshot.id)))
             }
             ClientRequest::Close(handle) => drop(self.disks.remove(&(client, *handle))),

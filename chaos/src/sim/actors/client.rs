@@ -26,6 +26,7 @@ use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::ids::{ClientId, DeviceId, Family, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Message;
 use cairn_proto::replication::Lineage;
 use cairn_proto::time::{Time, earliest};
@@ -54,8 +55,9 @@ pub enum ClientRequest {
     /// Mark the guest of this handle as the source of a migration, so that it hands its disk over to the target when
     /// the handle is closed (rule D6).
     Migrate(VolumeHandle),
-    /// Open a snapshot for reading, under this handle.
-    OpenSnapshot(VolumeHandle, Box<VolumeDescription>),
+    /// Open a snapshot for reading, under this handle. As in production, its description comes with the incarnation
+    /// card of the metadata servers that have supplied it.
+    OpenSnapshot(VolumeHandle, Box<VolumeDescription>, Option<Rc<IncarnationCard>>),
     /// Attach a volume as a repair worker, under this handle.
     Repair(VolumeHandle, VolumeId),
     /// Close the volume or snapshot with this handle.
@@ -168,11 +170,6 @@ impl ClientActor {
                     self.core.handle(ctx.now, Event::Incarnation(card.clone()));
                 }
                 let answer = match answer {
-                    // A server from before a metadata recovery does not know the snapshots taken since, so retry the
-                    // call.
-                    Answer::Refused(it) if it.code == Code::SnapshotNotFound && matches!(from, Process::OldMeta(_)) => {
-                        Answer::Later
-                    }
                     _ if !self.opening.contains_key(&Caller::number(id)) => answer,
                     // A server from before a metadata recovery does not know the volumes created since, so retry the
                     // call.
@@ -222,13 +219,14 @@ impl ClientActor {
                 let call = self.call(ctx, Request::Volume(id));
                 self.opening.insert(call, (handle, id, is_repair));
             }
-            ClientRequest::OpenSnapshot(volume, description) => self.core.handle(
-                ctx.now,
-                Event::OpenVolume {
-                    volume,
-                    description: *description,
-                },
-            ),
+            ClientRequest::OpenSnapshot(volume, description, card) => {
+                if let Some(card) = card.as_deref() {
+                    ctx.following.hear_of(card);
+                    self.core.handle(ctx.now, Event::Incarnation(card.clone()));
+                }
+                let description = *description;
+                self.core.handle(ctx.now, Event::OpenVolume { volume, description });
+            }
             ClientRequest::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
             ClientRequest::Plug(volume, plug, family) => self.guests.devices.extend([(volume, (plug, family))]),
             ClientRequest::Migrate(volume) => self.guests.migrating.extend([volume]),

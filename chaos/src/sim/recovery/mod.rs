@@ -105,6 +105,12 @@ impl Recoveries {
         }
     }
 
+    /// Returns the card of `incarnation`, if that is the current or the previous one, and not the original.
+    pub(super) fn card_of(&self, incarnation: ClusterIncarnation) -> Option<Rc<IncarnationCard>> {
+        let mut cards = self.cards.iter().flatten();
+        cards.find(|card| card.incarnation() == incarnation).cloned()
+    }
+
     /// Returns the current incarnation of the metadata.
     pub(super) fn incarnation(&self) -> ClusterIncarnation {
         self.following(Process::Meta(0)).incarnation()

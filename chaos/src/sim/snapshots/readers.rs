@@ -122,9 +122,10 @@ impl World {
                 last_op,
             },
         );
+        let card = self.recoveries.card_of(self.users.watched.0);
         self.deliver(
             Process::Client(client),
-            Input::Guest(ClientRequest::OpenSnapshot(handle, description.into())),
+            Input::Guest(ClientRequest::OpenSnapshot(handle, description.into(), card)),
         )?;
         (1..=last_op).try_for_each(|op| self.ask_snapshot(handle, OpId(op)))
     }

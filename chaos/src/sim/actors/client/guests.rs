@@ -42,7 +42,7 @@ impl Guests {
     pub(super) fn follow(&mut self, command: &ClientRequest) {
         match command {
             ClientRequest::Open(handle, id) => self.disks.insert(*handle, (*id, false)),
-            ClientRequest::OpenSnapshot(handle, snapshot) => self.disks.insert(*handle, (snapshot.id, true)),
+            ClientRequest::OpenSnapshot(handle, snapshot, _) => self.disks.insert(*handle, (snapshot.id, true)),
             ClientRequest::Close(handle) => self.disks.remove(handle),
             _ => None,
         };

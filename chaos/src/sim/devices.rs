@@ -69,6 +69,9 @@ struct Seen {
     record: Guests,
     /// The incarnation of the metadata that had this record.
     incarnation: ClusterIncarnation,
+    /// The guests that have lost the disk, and not got it back. The record forgets such a guest when it exits, which may
+    /// be before its last operations fail.
+    losers: BTreeSet<GuestName>,
     /// The last guest that had the disk.
     last: Option<usize>,
     /// Time of the last completed write of the guest `last`, or of its grant if it has not written since.
@@ -502,14 +505,14 @@ impl World {
         owner.is_some_and(|owner| owner != named.first_session)
     }
 
-    /// Whether the operator has evicted a guest from the volume of `session`, and the metadata servers list the
-    /// session's guest as having lost it. No newer generation need exist yet: a recovery turns a pending eviction into
+    /// Whether the operator has evicted a guest from the volume of `session`, and the metadata servers have listed
+    /// the session's guest as having lost it. No newer generation need exist yet: a recovery turns a pending eviction into
     /// a revocation of the holder, which the client can learn of before a repair worker attaches the volume.
     pub(super) fn is_evicted(&self, session: usize) -> bool {
         let named = self.names.guests[session];
         let name = GuestName::of_id(&format!("guest-{}", named.first_session));
         let seen = self.devices.seen.get(&named.volume);
-        self.devices.has_evicted(named.volume) && seen.is_some_and(|it| it.record.lost_names().contains(&name))
+        self.devices.has_evicted(named.volume) && seen.is_some_and(|it| it.losers.contains(&name))
     }
 
     pub(super) fn watch_guests(&mut self) -> Result<(), Violation> {
@@ -540,6 +543,8 @@ impl World {
             } else if seen.record.is_displaced && !record.is_displaced && record.guest.is_some() {
                 self.count_device("device-attached-again");
             }
+            seen.losers.retain(|name| record.name() != Some(*name));
+            seen.losers.extend(record.lost_names());
             self.devices.seen.insert(id, Seen { record, ..seen });
         }
         Ok(())

@@ -502,6 +502,7 @@ impl World {
         for (id, job) in new.backups().open.iter() {
             if let Some(owner) = job.spec.owner
                 && !exists(new, (owner, job.snapshot))
+                && !job.snapshot.is_some_and(|layer| self.users.has_deleted(owner, layer))
             {
                 let message = format!("the snapshot of the open backup job {id} is deleted");
                 return Err(self.broken("nothing is deleted before its time", message));

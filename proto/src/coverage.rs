@@ -171,6 +171,8 @@ marks! {
     DeadSpansClosing = ("dead-spans-closing", "V15"),
     /// The closing of dead spans, or the end of an origin, has waited until meta has stored the members' commits.
     AmendmentAwaitsStoredCommits = ("amendment-awaits-stored-commits", "FD16"),
+    /// A former member that is up but unreachable has stayed listed, although its group has enough members without it.
+    UnreachableMemberAwaited = ("unreachable-member-awaited", "FD17"),
     /// An attempt has timed out after it was ready, and the holder has left its end to meta.
     ReadyAttemptOverdue = ("ready-attempt-overdue", "V17"),
     /// A node's digest has differed from that of the leader's copy of its list.

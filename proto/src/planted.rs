@@ -349,6 +349,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     PathChecksIgnored = ("path-checks-ignored", "meta"),
     /// Planted bug: a replica that its client can't reach is never replaced (rule NP2).
     UnreachableKept = ("unreachable-kept", "meta"),
+    /// Planted bug: reads of lost blocks stop waiting for a device that is up, but unreachable (rule FD17).
+    UnreachableNotAwaited = ("unreachable-not-awaited", "meta"),
     /// Planted bug: replicas are replaced although it is their client that is cut off (rule NP3).
     CutOffMoves = ("cut-off-moves", "meta"),
     /// Planted bug: a device that the volume's client can't reach is chosen as a spare (rule NP4).

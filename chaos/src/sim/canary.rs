@@ -112,6 +112,7 @@ const HIDDEN: &[Planted] = &[
     Planted::FoundStaysLost,
     Planted::OnlyCopySwapped,
     Planted::LossForgotten,
+    Planted::UnreachableNotAwaited,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,
     Planted::ConfirmedUncopied,

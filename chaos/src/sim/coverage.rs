@@ -42,6 +42,10 @@ fn seeds_for(mark: Mark) -> Overrides {
             replicas: Some(2),
             ..Overrides::only(&[S::Corruption], &[F::Recovery, F::LastingPartition])
         },
+        Mark::UnreachableMemberAwaited => Overrides {
+            replicas: Some(2),
+            ..Overrides::only(&[S::Corruption], &[F::LastingPartition])
+        },
         Mark::CloneWaitsForOrigin => Overrides::only(general, &[F::Recovery, F::Snapshots]),
         Mark::RecoveryDropsConfirmation => Overrides::only(general, &[F::Recovery, F::ReplicaChanges]),
         Mark::ReadyAttemptOverdue => Overrides::only(general, &[F::Snapshots]),

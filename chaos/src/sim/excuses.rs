@@ -73,7 +73,7 @@ excuses! {
         when: "until the replaced device has been back for 30 s",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
-            quote: "the same. The reads then fail",
+            quote: "or is removed or declared lost. The reads then fail",
         },
     };
     WAIT_TIMED_OUT = Excuse {
@@ -82,7 +82,7 @@ excuses! {
         when: "until all nodes have been back for 30 s",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
-            quote: "the same. The reads then fail",
+            quote: "or is removed or declared lost. The reads then fail",
         },
     };
     OPERATOR_NEEDED = Excuse {

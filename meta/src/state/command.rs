@@ -393,6 +393,8 @@ record! {
         pub lost: DeviceId,
         /// The replacement device, or `None` if the group has enough members without one.
         pub spare: Option<DeviceId>,
+        /// Whether `lost` stays listed as a stale member, so that reads of lost blocks keep waiting for it (rule FD7).
+        pub keeps_listed: bool,
         /// Human-readable reason for the replacement.
         pub cause: String,
     }

@@ -18,6 +18,10 @@ use crate::sim::trace::{Keep, Trace};
 
 /// Returns a cluster with one spare node, in which a volume was written without faults and then released.
 fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
+    written_cluster_with(replicas, false, planted)
+}
+
+fn written_cluster_with(replicas: u8, allow_single_replica: bool, planted: Planted) -> Result<World, Violation> {
     let mut options = Options {
         metas: 1,
         nodes: replicas + 1,
@@ -31,7 +35,7 @@ fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
     };
     options.volumes.truncate(1);
     options.set_copies(replicas);
-    options.volumes[0].allow_single_replica = false;
+    options.volumes[0].allow_single_replica = allow_single_replica;
     options.faults.weights = FaultKind::ALL.map(|_| 0);
     let mut world = World::new(options, Trace::new(Keep::Hash));
     world.set_up()?;
@@ -156,6 +160,107 @@ fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Violation> 
 #[cfg(feature = "canary")]
 fn planted_bug_that_forgets_block_loss_is_detected_as_an_unexplained_error() {
     let result = return_after_power_cuts(2, Duration::ZERO, Planted::LossForgotten);
+    let promise = result.err().map(|broken| broken.promise);
+    assert_eq!(promise, Some("no error without a cause"));
+}
+
+/// What makes the intact replica of a group unreachable, and what else happens until it is reachable again.
+#[derive(Clone, Copy, Debug)]
+struct Unreachable {
+    replicas: u8,
+    /// Whether the holder may eject one of two replicas. Meta then replaces a stale member, and does not move one.
+    allow_single_replica: bool,
+    /// Whether the guest reads before the rebuild, so that the damage is known and the wait is older.
+    reads_early: bool,
+    /// Whether the leader restarts during the partition, and so forgets all reports.
+    restarts_leader: bool,
+}
+
+/// Cuts an export off from the only intact replica of a group, for much longer than `rebuild-after`. The group must be
+/// rebuilt meanwhile. The guest's reads must wait, and return the right data when the partition heals.
+fn read_while_intact_replica_is_unreachable(case: Unreachable, planted: Planted) -> Result<(), Violation> {
+    let mut world = written_cluster_with(case.replicas, case.allow_single_replica, planted)?;
+    let (first, count) = world.options.volumes[0].regions[0];
+    let group = world.group_at(0, first);
+    let mut members = world.in_sync_nodes(group).unwrap();
+    let intact = members.pop().unwrap();
+    let session = world.open(0, 0)?;
+    world.collect_network();
+    world.pass(Duration::from_secs(10))?;
+    let now = world.now();
+    world.net.block(now, Process::Client(0), Process::Node(intact), true);
+    members.into_iter().for_each(|node| corrupt(&mut world, node, group));
+    let read = |world: &mut World| {
+        for block in first..first + count.min(16) {
+            world.submit(session, Plan::read(block, 1))?;
+            world.collect_network();
+        }
+        world.pass(Duration::from_secs(60))
+    };
+    if case.reads_early {
+        read(&mut world)?;
+    }
+    world.pass(Duration::from_secs(60))?;
+    if case.restarts_leader {
+        world.kill(Process::Meta(0), true);
+        world.start(Process::Meta(0))?;
+    }
+    read(&mut world)?;
+
+    let members = world.in_sync_nodes(group).unwrap();
+    assert!(
+        members.len() == usize::from(case.replicas) && !members.contains(&intact),
+        "{case:?}: {members:?}"
+    );
+    let problems = world.leader_status().unwrap().1.problems;
+    assert!(
+        problems.iter().any(|it| it.message.contains("the only good copy")),
+        "{case:?}: {problems:?}"
+    );
+
+    let now = world.now();
+    world.net.heal(now);
+    world.collect_network();
+    world.pass(Duration::from_secs(60))?;
+    world.read_everything()?;
+    assert!(world.errors.is_empty(), "{case:?}: {:?}", world.errors);
+    world.come_to_rest()?;
+    world
+        .history
+        .check(&|_, block| world.group_at(0, block).index.0)
+        .map(drop)
+}
+
+#[test]
+fn reads_wait_for_an_intact_replica_that_is_up_but_unreachable() {
+    for (replicas, allow_single_replica) in [(2, false), (2, true), (3, false)] {
+        for (reads_early, restarts_leader) in [(false, false), (true, false), (true, true)] {
+            let case = Unreachable {
+                replicas,
+                allow_single_replica,
+                reads_early,
+                restarts_leader,
+            };
+            // Unnoticed damage on two of three replicas takes two faulty disks, and nobody knows to keep the third.
+            if replicas == 3 && !reads_early {
+                continue;
+            }
+            let result = read_while_intact_replica_is_unreachable(case, Planted::Nothing);
+            assert!(result.is_ok(), "{case:?}: {result:?}");
+        }
+    }
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn planted_bug_that_gives_up_on_an_unreachable_replica_is_detected_as_an_unexplained_error() {
+    let case = Unreachable {
+        replicas: 2,
+        allow_single_replica: false,
+        reads_early: false,
+        restarts_leader: false,
+    };
+    let result = read_while_intact_replica_is_unreachable(case, Planted::UnreachableNotAwaited);
     let promise = result.err().map(|broken| broken.promise);
     assert_eq!(promise, Some("no error without a cause"));
 }

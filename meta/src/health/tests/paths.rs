@@ -57,14 +57,18 @@ fn failures(rig: &Rig, devices: &[u8]) -> Vec<PathFailure> {
     devices.iter().map(failure).collect()
 }
 
-fn send(rig: &mut Rig, caller: &Caller, request: &ReportPathsRequest) -> Result<ReportPathsResponse, Refusal> {
+pub(super) fn send(
+    rig: &mut Rig,
+    caller: &Caller,
+    request: &ReportPathsRequest,
+) -> Result<ReportPathsResponse, Refusal> {
     rig.call_as(caller, |leader, cx, access| {
         leader.handle_path_report(cx, access, request)
     })
 }
 
 /// Returns the report of client 1, which fails to reach `devices` and reaches `nodes_reached` others.
-fn of_client(rig: &Rig, devices: &[u8], nodes_reached: u32) -> ReportPathsRequest {
+pub(super) fn of_client(rig: &Rig, devices: &[u8], nodes_reached: u32) -> ReportPathsRequest {
     ReportPathsRequest {
         name: "the export on host1".into(),
         client_ids: vec![vec![1; 16]],

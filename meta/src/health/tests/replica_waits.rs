@@ -14,6 +14,7 @@ use cairn_trust::Role;
 
 use super::guest_errors::with_tenant;
 use super::guests::report_wait_for;
+use super::paths::{of_client, send};
 use super::{Case, Cured, DEVICE_1, problems, start_nodes, stop_nodes, with_volume};
 use crate::health::volumes;
 use crate::leader::heal::HealSettings;
@@ -519,6 +520,8 @@ fn tenant_wait_reports_raise_no_critical_problem_and_cannot_time_out_early() {
             .contains("--accept-loss")
     );
 
+    // A wait for a device that is up would not time out this soon anyway (rule FD17).
+    stop_nodes(&mut rig, &[1]);
     let mut overdue = wait(WaitCause::DamagedBlocks);
     overdue.waited = Duration::from_millis(u64::MAX);
     for _ in 0..5 {
@@ -961,4 +964,41 @@ fn idle_volume_gets_a_repair_worker_when_one_of_its_devices_has_lost_writes() {
     start_nodes(&mut rig, &[1]);
     rig.pass(10);
     assert!(assigned_node(&rig).is_some());
+}
+
+/// Returns a cluster whose hypervisor has waited for damaged blocks for twice the timeout, and its wait. Device 1 is up,
+/// but the hypervisor reports that it can't reach it.
+fn with_wait_for_unreachable_device() -> (Rig, Caller, GroupWait) {
+    let mut rig = with_volume();
+    let hypervisor = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    rig.apply_as(&hypervisor, attach("v", 1, false));
+    let (failing, mut wait) = (of_client(&rig, &[1], 2), wait(WaitCause::DamagedBlocks));
+    rig.pass_with(2 * timeout_s(&rig), |rig| {
+        send(rig, &hypervisor, &failing).unwrap();
+        assert!(!report(rig, &hypervisor, &wait), "ended after {:?}", wait.waited);
+        wait.waited += Duration::from_secs(1);
+    });
+    (rig, hypervisor, wait)
+}
+
+#[test]
+fn timeout_of_a_wait_for_an_unreachable_device_starts_when_the_path_works_again() {
+    let (mut rig, hypervisor, wait) = with_wait_for_unreachable_device();
+    let (working, timeout) = (of_client(&rig, &[], 3), timeout_s(&rig));
+    send(&mut rig, &hypervisor, &working).unwrap();
+    assert!(!keep_waiting(&mut rig, &hypervisor, &wait, timeout - 5));
+    assert!(keep_waiting(&mut rig, &hypervisor, &wait, 10));
+}
+
+#[test]
+fn operator_can_end_a_wait_for_an_unreachable_device() {
+    let (mut rig, hypervisor, wait) = with_wait_for_unreachable_device();
+    let shown = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
+    let remedy = &shown[0].remedy;
+    assert!(
+        remedy.contains("repair that network path") && remedy.contains("--accept-loss"),
+        "{remedy}"
+    );
+    accept_shown_waits(&mut rig);
+    assert!(report(&mut rig, &hypervisor, &wait));
 }

@@ -17,7 +17,7 @@ use cairn_proto::time::Time;
 use super::absence::absence_updates;
 use super::background_tasks::{BALANCING, task_limit};
 use super::balance::balance;
-use super::late_replicas::{is_awaited, move_back};
+use super::late_replicas::{is_awaited, is_former_member, move_back, stays_listed};
 use super::moves::{moves, usable};
 use super::observations::{Observations, Task};
 use crate::limits::{
@@ -234,6 +234,8 @@ fn needed_change(
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
     let can_go = |device: &&DeviceId| !group.rescue.contains(device);
+    // An unreachable former member may stay listed indefinitely (rule FD17), so it must not hold up the others.
+    let may_stay = |device: &DeviceId| standings.is_unreachable(id, device) && is_former_member(group, device);
     if group.in_sync.len() + rest >= replicas {
         // Lost members can be removed. If enough members are in sync, so can stale ones.
         let all_in_sync = group.in_sync.len() >= replicas;
@@ -241,7 +243,8 @@ fn needed_change(
         return lost
             .iter()
             .chain(surplus)
-            .find(can_go)
+            .filter(can_go)
+            .min_by_key(|device| may_stay(device))
             .copied()
             .map(MembershipChange::Remove);
     }
@@ -249,7 +252,9 @@ fn needed_change(
         return Some(MembershipChange::Add);
     }
     // Members of the rescue set keep their replicas, and a spare is added alongside them.
-    let lost = *lost.iter().min_by_key(|device| is_full(state, standings, device))?;
+    let lost = *lost
+        .iter()
+        .min_by_key(|device| (is_full(state, standings, device), may_stay(device)))?;
     // Cancel a balancing move instead of choosing a spare, because balancing picks its own targets.
     match group.optional_move().is_some() && is_only_target(volume, group, &lost) {
         true => Some(MembershipChange::Remove(lost)),
@@ -401,6 +406,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
             break;
         }
         let is_move = matches!(want, MembershipChange::Move(_));
+        let stays_listed = |device: &DeviceId| stays_listed(state, view, standings, (id, group), device, now);
         let (lost, spare) = match want {
             MembershipChange::Add if searches.next().is_none() => break,
             MembershipChange::Add => {
@@ -414,7 +420,10 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                     && unejectable_lost_member(id, volume, group, standings).is_none() =>
             {
                 let has_turn = queue.in_progress < REBUILDS_MAX.0 && queue.has_free_slot(&awaited);
-                if view.served_for(&awaited, now).is_none() || group.moving.is_some() || !has_turn {
+                let is_unreachable = view.has_failing_path(state, id, &awaited, now);
+                coverage::hit_if(is_unreachable, Mark::UnreachableMemberAwaited);
+                let is_back = !view.is_new(now) && view.served_for(&awaited, now).is_some() && !is_unreachable;
+                if !is_back || !view.may_repair(id, &awaited) || group.moving.is_some() || !has_turn {
                     continue;
                 }
                 // A holder lets a device join a complete group only as the destination of a move.
@@ -437,7 +446,14 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 let is_next = |it: &DeviceId| *it != lost && is_gone(it) && group.moving.is_none();
                 let mut all = [lost].into_iter().chain(others.filter(is_next));
                 let has_turn = |device: &DeviceId| queue.has_free_slot(device);
-                match all.find_map(|it| Some((it, spares.choose(&spares.vacancy(id, it), has_turn)?))) {
+                let with_spare = |lost: DeviceId| {
+                    let vacancy = match stays_listed(&lost) {
+                        true => spares.vacancy_beside(id, lost),
+                        false => spares.vacancy(id, lost),
+                    };
+                    Some((lost, spares.choose(&vacancy, has_turn)?))
+                };
+                match all.find_map(with_spare) {
                     Some((lost, spare)) => {
                         *queue.filling.entry(spare).or_default() += 1;
                         queue.in_progress += 1;
@@ -473,6 +489,8 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 epoch,
                 lost,
                 spare,
+                // Without a spare, the only purpose of the command for a former member is to remove it from the list.
+                keeps_listed: stays_listed(&lost) && (spare.is_some() || !is_former_member(group, &lost)),
                 cause,
             }),
         });

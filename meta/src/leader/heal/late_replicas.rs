@@ -8,6 +8,7 @@
 //! Only a read finds such a loss. So if d is the group's only member, it reads its whole replica before c drops its own.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, Epoch, GroupId};
@@ -16,9 +17,9 @@ use cairn_proto::time::Time;
 use super::decide::AvailabilityMap;
 use super::moves::{CopyCounts, begin, healthy_groups, usable};
 use super::observations::Observations;
-use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX};
+use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS};
 use crate::state::command::{Command, MoveMember};
-use crate::state::model::{Group, MovePurpose, State};
+use crate::state::model::{Group, MovePurpose, State, Volume};
 
 /// The cause of a move that puts a late replica back into its group.
 const REINSTATEMENT_CAUSE: &str = "the volume has corrupt blocks, and the target device may have intact copies of them";
@@ -54,9 +55,9 @@ impl Observations {
         }
     }
 
-    /// Records the ejected members of `groups` that are down while their volume has damage. Reads of lost blocks wait
-    /// for them (rule FD7), so they must be compared when they return, even if others have filled the group by then.
-    /// Forgets those that are lost, which an operator must be able to drain and remove.
+    /// Records the ejected members of `groups` that are down, unreachable or about to be removed while their volume has
+    /// damage. Reads of lost blocks wait for them (rule FD7), so they must be compared, even if others have filled the
+    /// group by then. Forgets those that are lost, which an operator must be able to drain and remove.
     pub(super) fn note_absent_replicas(
         &mut self,
         state: &State,
@@ -64,15 +65,25 @@ impl Observations {
         groups: &BTreeSet<GroupId>,
         now: Time,
     ) {
-        for (id, _, group) in state.resolve(groups.iter().filter(|id| state.groups().contains_key(id))) {
+        self.completed
+            .retain(|id, (epoch, _)| state.groups().get(id).is_some_and(|group| group.epoch == *epoch));
+        for (id, volume, group) in state.resolve(groups.iter().filter(|id| state.groups().contains_key(id))) {
+            let is_complete = is_complete(volume, group);
             for device in group.stale.iter().filter(|it| is_former_member(group, it)) {
                 if standings.is_lost(device) {
                     self.late.remove(&(id, *device));
-                } else if self.served_for(device, now).is_none()
-                    && self.late.len() < LATE_COPIES_MAX
-                    && self.is_damage_reported(state, id, device)
-                {
+                    continue;
+                }
+                if is_complete {
+                    self.completed.entry(id).or_insert((group.epoch, now));
+                }
+                if self.late.len() >= LATE_COPIES_MAX || !self.is_damage_reported(state, id, device) {
+                    continue;
+                }
+                if self.served_for(device, now).is_none() || self.has_failing_path(state, id, device, now) {
                     self.late.insert((id, *device), true);
+                } else if is_complete {
+                    self.late.entry((id, *device)).or_insert(true);
                 }
             }
         }
@@ -128,6 +139,25 @@ impl Observations {
         damaged.any(|node| Some(*node) != own) || is_cut_short
     }
 
+    /// Whether the volume of group `id` has reported damage, or this leader is too new to know.
+    pub(super) fn may_be_damaged(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+        let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
+        self.is_damage_reported(state, id, device) || members.any(|member| self.is_unknown(member, now))
+    }
+
+    /// Whether each running member of the complete group `id` has sent a heartbeat since its last change. Only then has
+    /// it reported the lost blocks that the copy to a new member has found.
+    fn has_heard_from_members(&self, id: GroupId, group: &Group, now: Time) -> bool {
+        let seen = self.completed.get(&id).filter(|(epoch, _)| *epoch == group.epoch);
+        seen.is_some_and(|(_, completed_at)| {
+            // A heartbeat that arrives earlier may have been on its way already.
+            let earliest = *completed_at + Duration::from_millis(NODE_HEARTBEAT_MS.into());
+            let is_current = |member: &DeviceId| self.last_heartbeat(member).is_some_and(|at| at >= earliest);
+            let mut running = group.in_sync.iter().filter(|member| self.is_served(member, now));
+            running.all(is_current)
+        })
+    }
+
     /// Whether `device` has an old replica of group `id` that may contain good copies of blocks damaged on the current
     /// members, and has not yet been compared with them.
     pub(super) fn may_repair(&self, id: GroupId, device: &DeviceId) -> bool {
@@ -167,7 +197,7 @@ impl Observations {
 }
 
 /// Whether `device` was ejected from `group`, as opposed to a device that has yet to get the group's data.
-fn is_former_member(group: &Group, device: &DeviceId) -> bool {
+pub(super) fn is_former_member(group: &Group, device: &DeviceId) -> bool {
     group.stale.contains(device) && !group.rebuilding.contains(device) && !group.is_placeholder(device)
 }
 
@@ -181,12 +211,41 @@ pub(super) fn is_awaited(
     device: &DeviceId,
     now: Time,
 ) -> bool {
-    let may_rejoin = !standings.is_lost(device)
-        && !standings.is_unreachable(id, device)
-        && !state.may_be_newer(id, device)
-        && !state.is_barred_by_late_writes(id, device);
+    let may_have_unreported_loss = match is_complete(&state.volumes()[&id.volume], group) {
+        true => !view.has_heard_from_members(id, group, now),
+        false => view.has_failing_path(state, id, device, now),
+    };
     // A new leader has yet to learn which devices are down, and which volumes have damage.
-    may_rejoin && is_former_member(group, device) && (view.may_repair(id, device) || view.is_unknown(device, now))
+    may_rejoin(state, standings, id, device)
+        && is_former_member(group, device)
+        && (view.may_repair(id, device) || view.is_unknown(device, now) || may_have_unreported_loss)
+}
+
+fn is_complete(volume: &Volume, group: &Group) -> bool {
+    group.in_sync.len() >= usize::from(volume.desired_replicas())
+}
+
+/// Whether `device`, which is not in sync, must stay listed in group `id` when a spare takes its place (rule FD17).
+///
+/// That is so if the device is up but unreachable, and may have the only good copy of a block. With two replicas, that
+/// is not known before the other one has been copied.
+pub(super) fn stays_listed(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    (id, group): (GroupId, &Group),
+    device: &DeviceId,
+    now: Time,
+) -> bool {
+    let has_single_source = is_former_member(group, device) && state.volumes()[&id.volume].desired_replicas() <= 2;
+    !group.in_sync.contains(device)
+        && may_rejoin(state, standings, id, device)
+        && view.has_failing_path(state, id, device, now)
+        && (view.may_repair(id, device) || has_single_source)
+}
+
+fn may_rejoin(state: &State, standings: &AvailabilityMap, id: GroupId, device: &DeviceId) -> bool {
+    !standings.is_lost(device) && !state.may_be_newer(id, device) && !state.is_barred_by_late_writes(id, device)
 }
 
 /// Returns the move that puts the ejected member `device` back into group `id`, which is complete without it.

@@ -61,7 +61,10 @@ fn should_continue(
             && unejectable_lost_member(*id, volume, group, standings).is_none();
     }
     let is_closer = nearest(state, group, from, to) < nearest(state, group, from, from);
-    (state.is_draining(from) || is_closer) && unejectable_lost_member(*id, volume, group, standings).is_none()
+    // An earlier leader may have begun this move to bring back the only good copy of a lost block (rule FD7).
+    let may_bring_back = view.may_be_damaged(state, *id, to, now);
+    (state.is_draining(from) || is_closer || may_bring_back)
+        && unejectable_lost_member(*id, volume, group, standings).is_none()
 }
 
 /// Counts of the rebuilds and moves in progress, which limit how many more may start.
@@ -303,6 +306,7 @@ fn cancellations(
                 epoch: group.epoch,
                 lost: moving.to,
                 spare: None,
+                keeps_listed: false,
                 cause: "the move was cancelled; the replica stays on its current device".to_string(),
             })
         })

@@ -225,6 +225,9 @@ pub struct Observations {
     /// Old replicas on devices that returned after being replaced, kept because they may have good copies of blocks
     /// that their group has lost. The value is true until the replica has been compared with its group.
     pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
+    /// The complete groups that still list a former member, each with its epoch and the time at which the leader first
+    /// saw that epoch.
+    pub(super) completed: BTreeMap<GroupId, (Epoch, Time)>,
     /// Time of the last scan for replicas that could be spread over more distant failure domains.
     pub(crate) spread_at: Option<Time>,
     /// Group at which the scan for replicas to spread resumes.
@@ -433,8 +436,17 @@ impl Observations {
     /// Whether this leader was elected too recently to know if `device` is served. Such a device counts as served, so
     /// that no replica is moved off it, but should not get new replicas.
     pub fn is_unknown(&self, device: &DeviceId, now: Time) -> bool {
-        let has_just_begun = now.saturating_since(self.leader_since) < ms(NODE_SILENCE_MS);
-        has_just_begun && !self.devices.contains_key(device) && !self.left.contains(device)
+        self.is_new(now) && !self.devices.contains_key(device) && !self.left.contains(device)
+    }
+
+    /// Returns the time of the last heartbeat that has listed `device`, if this leader has received one.
+    pub(super) fn last_heartbeat(&self, device: &DeviceId) -> Option<Time> {
+        self.devices.get(device).map(|times| times.last)
+    }
+
+    /// Whether this leader was elected so recently that some nodes and clients may not have reported to it yet.
+    pub(super) fn is_new(&self, now: Time) -> bool {
+        now.saturating_since(self.leader_since) < ms(NODE_SILENCE_MS)
     }
 
     /// Returns how long `device` has appeared in heartbeats without interruption, or `None` if it is unresponsive or

@@ -319,6 +319,20 @@ impl Observations {
         is_unreachable || self.cannot_fetch(volume, known.node, &sources, LASTING)
     }
 
+    /// Whether `device` is up, but a failing path keeps the holder of group `id` from using its replica. Unlike
+    /// [`is_unreachable`](Self::is_unreachable), this holds from the client's first report of the failure.
+    pub(crate) fn has_failing_path(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+        if self.paths.is_empty() || !self.is_served(device, now) || self.planted.is(Planted::UnreachableNotAwaited) {
+            return false;
+        }
+        let client = state.volumes().get(&id.volume).and_then(Volume::client);
+        let is_reported = client.is_some_and(|(client, principal)| {
+            let mut failures = self.paths.failures_of(&Origin::Client(principal, client));
+            failures.any(|(.., failure)| failure.device == Some(*device))
+        });
+        is_reported || self.paths.overdue.contains(&(id, *device)) || self.is_unreachable(state, id, device, now)
+    }
+
     /// Returns the number of replicas of `volume` that a repair worker on `node` could not reach (rule NP5).
     pub(super) fn unreachable_from(&self, state: &State, node: NodeId, volume: VolumeId) -> usize {
         if self.paths.is_empty() || self.planted.is(Planted::WorkerCutOff) {

@@ -14,7 +14,7 @@ use cairn_proto::time::Time;
 
 use super::decide::{AvailabilityMap, HealSettings};
 use super::observations::{AttachmentReport, Observations};
-use crate::limits::{TENANT_WAIT_MIN_MS, WAIT_ENDS_MAX, WAIT_OMITTED_MS, WAIT_SILENCE_MS};
+use crate::limits::{PATH_PROBLEM_MS, TENANT_WAIT_MIN_MS, WAIT_ENDS_MAX, WAIT_OMITTED_MS, WAIT_SILENCE_MS};
 use crate::state::State;
 use crate::state::command::EndWaits;
 use crate::state::replicas::waits::{WaitEnd, WaitEnding, groups_of};
@@ -30,6 +30,9 @@ pub(crate) struct ReportedWait {
     /// Time of the first later report without this wait. A holder reports a wait only once it has lasted for a moment,
     /// so one that needs an operator is kept a little longer. Its problem would otherwise end with each new holder.
     omitted_since: Option<Time>,
+    /// The last time at which the holder may have been cut off from an awaited device that was up (rule FD17). A new
+    /// leader does not know that yet, so it assumes so at the first report.
+    cut_off_at: Option<Time>,
     /// Whether all awaited devices were up at the last report.
     were_awaited_up: bool,
     /// Whether the next holder could end the wait, so that a repair worker should attach the volume.
@@ -78,9 +81,16 @@ impl ReportedWait {
             && self.wait.awaited.iter().any(|device| availability.is_up(device));
         let may_be_forged =
             state.runs_own_exports(&state.volumes()[&id.volume].tenant) && (is_too_soon || would_search_running_device);
+        let timeout = HealSettings::of(state).timeout();
+        // The timeout starts again when a path works again, because the device has yet to be compared. Its minimum
+        // leaves time to report a failing path.
+        let was_cut_off = self.wait.cause == WaitCause::DamagedBlocks
+            && self
+                .cut_off_at
+                .is_some_and(|at| now < at + timeout.max(Duration::from_millis(PATH_PROBLEM_MS)));
         !self.wait.cause.needs_operator()
             && !may_be_forged
-            && (self.wait.awaited.iter().all(is_lost) || self.waited(now) >= HealSettings::of(state).timeout())
+            && (self.wait.awaited.iter().all(is_lost) || (self.waited(now) >= timeout && !was_cut_off))
     }
 }
 
@@ -117,10 +127,17 @@ impl Observations {
                 continue;
             }
             let is_same = |it: &&ReportedWait| (it.generation, it.wait.number) == (report.generation, wait.number);
+            let earlier = self.waits.get(&id).filter(is_same);
+            let mut awaited = wait.awaited.iter();
+            let may_be_cut_off = match earlier {
+                Some(_) => awaited.any(|device| self.has_failing_path(state, id, device, now)),
+                None => awaited.any(|device| self.is_served(device, now)),
+            };
             let reported = ReportedWait {
                 generation: report.generation,
                 wait: wait.clone(),
-                first_seen: self.waits.get(&id).filter(is_same).map_or(now, |it| it.first_seen),
+                first_seen: earlier.map_or(now, |it| it.first_seen),
+                cut_off_at: may_be_cut_off.then_some(now).or(earlier.and_then(|it| it.cut_off_at)),
                 last_seen: now,
                 omitted_since: None,
                 were_awaited_up: wait.awaited.iter().all(|device| self.is_served(device, now)),

@@ -153,6 +153,17 @@ impl<'a> SpareSelector<'a> {
         vacancy
     }
 
+    /// Returns the requirements for a device to replace the member `kept` of group `id`, which is not in sync but stays
+    /// listed, and so may still rejoin.
+    pub(crate) fn vacancy_beside(&self, id: GroupId, kept: DeviceId) -> Vacancy<'a> {
+        let mut left = self.state.groups[&id].clone();
+        left.joining.retain(|device| *device != kept);
+        if !left.stale.contains(&kept) {
+            left.stale.push(kept);
+        }
+        Vacancy::between(self.state, id, &left, Some(kept)).of_size((self.reported_bytes)(id))
+    }
+
     /// Returns the requirements for a device to hold an additional replica of group `id`. No replica is missing, so
     /// they are those of a new volume.
     pub(crate) fn addition(&self, id: GroupId) -> Vacancy<'a> {

@@ -38,7 +38,8 @@ fn check_replacement(
     prop_assert_eq!((&was.in_sync, &was.rescue), (&is.in_sync, &is.rescue));
     prop_assert_eq!(was.epoch.0 + 1, is.epoch.0);
     prop_assert!(!is.joining.contains(&command.lost));
-    prop_assert!(!is.stale.contains(&command.lost) || was.rescue.contains(&command.lost));
+    let stays_listed = was.rescue.contains(&command.lost) || command.keeps_listed;
+    prop_assert_eq!(is.stale.contains(&command.lost), stays_listed);
     let others = |device: &&DeviceId| Some(**device) != command.spare;
     let was_named = |device: &DeviceId| was.listed_devices().any(|named| named == device);
     prop_assert!(is.listed_devices().filter(others).all(was_named));
@@ -80,13 +81,15 @@ fn any_scenario() -> impl Strategy<Value = Vec<Command>> {
             changes: vec![change],
         })
     });
-    let replace = (0..8u64, 1..7u8, proptest::option::of(1..7u8)).prop_map(|(epoch, lost, spare)| {
+    let replace = (0..8u64, 1..7u8, proptest::option::of(1..7u8), any::<bool>());
+    let replace = replace.prop_map(|(epoch, lost, spare, keeps_listed)| {
         Command::from(ReplaceMember {
             volume: VolumeId(1),
             index: GroupIndex(0),
             epoch: Epoch(epoch),
             lost: device(lost),
             spare: spare.map(device),
+            keeps_listed,
             cause: String::new(),
         })
     });

@@ -489,6 +489,7 @@ fn move_to_an_unadmitted_node_keeps_the_old_replica_if_a_snapshot_is_locked_mean
         epoch: Epoch(4),
         lost: device(1),
         spare: None,
+        keeps_listed: false,
         cause: String::new(),
     };
     fixture.apply(release).unwrap();

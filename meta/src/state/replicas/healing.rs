@@ -31,7 +31,7 @@ impl State {
             index,
         };
         let (volume, now) = self.group_at(id, command.epoch, &command.cause)?;
-        let group = self.replaced(id, volume, now, lost, spare)?;
+        let group = self.replaced(id, volume, now, command)?;
         let name = volume.name.clone();
         let details = match spare {
             Some(spare) => EventDetails::Replaced {
@@ -81,15 +81,9 @@ impl State {
         Ok((volume, now))
     }
 
-    /// Returns the group configuration that results from replacing `lost` with `spare`.
-    fn replaced(
-        &self,
-        id: GroupId,
-        volume: &Volume,
-        now: &Group,
-        lost: DeviceId,
-        spare: Option<DeviceId>,
-    ) -> Result<Group, Refusal> {
+    /// Returns the group configuration that results from `command`.
+    fn replaced(&self, id: GroupId, volume: &Volume, now: &Group, command: &ReplaceMember) -> Result<Group, Refusal> {
+        let (lost, spare) = (command.lost, command.spare);
         let refuse = |why: String| Err(Refusal::new(Code::InvalidConfiguration, format!("group {id}: {why}")));
         if !now.joining.contains(&lost) && !now.stale.contains(&lost) {
             return refuse(format!(
@@ -102,8 +96,8 @@ impl State {
         for list in [&mut next.joining, &mut next.stale, &mut next.rebuilding] {
             list.retain(|device| *device != lost);
         }
-        let is_kept = now.rescue.contains(&lost);
-        if is_kept {
+        let is_in_rescue_set = now.rescue.contains(&lost);
+        if is_in_rescue_set || command.keeps_listed {
             // Keep it listed: it may have the last replica of an acknowledged write, and a device drops a replica that
             // no configuration lists.
             next.stale.push(lost);
@@ -115,11 +109,14 @@ impl State {
         });
         let Some(spare) = spare else {
             let named = next.in_sync.len() + next.joining.len() + next.stale.len();
-            if is_kept || named < usize::from(volume.replicas) {
+            if is_in_rescue_set || named < usize::from(volume.replicas) {
                 return refuse(format!(
                     "removing {} would leave too few replicas: specify a replacement device",
                     self.describe_device(&lost)
                 ));
+            }
+            if next.stale.len() > STALE_MAX {
+                return refuse(format!("the group has reached the limit of {STALE_MAX} stale replicas"));
             }
             return Ok(next);
         };

@@ -24,6 +24,7 @@ fn replace(epoch: u64, lost: u8, spare: Option<u8>) -> ReplaceMember {
         epoch: Epoch(epoch),
         lost: device(lost),
         spare: spare.map(device),
+        keeps_listed: false,
         cause: "it was down for 600 s".into(),
     }
 }

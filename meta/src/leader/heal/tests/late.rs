@@ -145,6 +145,58 @@ fn absent_member_of_a_damaged_volume_stays_listed_until_it_is_compared() {
     assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
 }
 
+/// Returns the cluster at the moment at which a move from device 3 to device 4 has completed.
+fn with_completed_move() -> Story {
+    let mut story = Story::new();
+    story.attach(1, false);
+    story.pass_with(None, 10);
+    let command = MoveMember {
+        volume: FIRST.volume,
+        index: FIRST.index,
+        epoch: story.group().epoch,
+        from: device(3),
+        to: device(4),
+        purpose: MovePurpose::Safety,
+        cause: String::new(),
+    };
+    story.fixture.apply(command).unwrap();
+    story.configure(&[1, 2, 3], &[4]);
+    story.configure(&[1, 2, 3, 4], &[]);
+    story.configure(&[1, 2, 4], &[]);
+    story
+}
+
+#[test]
+fn former_member_stays_listed_if_the_next_heartbeat_reports_damage() {
+    let mut story = with_completed_move();
+    let epoch = story.group().epoch;
+    story.pass_with(None, 1);
+    assert_eq!(story.group().stale, [device(3)]);
+    damage(&mut story, true);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().moving.map(|it| it.to), Some(device(3)));
+    assert_eq!(story.group().epoch.0, epoch.0 + 1, "no configuration lacks it");
+}
+
+#[test]
+fn former_member_is_removed_once_heartbeats_report_no_damage() {
+    let mut story = with_completed_move();
+    story.pass_with(None, 2);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
+}
+
+#[test]
+fn new_leader_continues_the_move_that_brings_back_an_absent_member() {
+    let mut story = with_one_absent();
+    story.alive.push(3);
+    story.pass_with(None, 5);
+    let moving = story.group().moving.expect("the returned member takes a place");
+    story.view.reset(story.now);
+    damage(&mut story, true);
+    story.pass_with(None, 20);
+    assert_eq!(story.group().moving, Some(moving));
+}
+
 #[test]
 fn absent_member_of_a_damaged_volume_is_removed_once_it_is_lost() {
     let mut story = with_one_absent();

@@ -400,7 +400,8 @@ fn move_only_replica(rig: &mut Rig) -> (DeviceId, u8) {
     configure(&mut rig.fixture, &[from], &[device(number)]);
     rig.pass(1);
     configure(&mut rig.fixture, &[device(number)], &[]);
-    rig.pass(2);
+    // The leader releases the former device only after another heartbeat of the new one.
+    rig.pass(4);
     assert!(rig.state().may_drop_replica(id, &from, before.epoch) && is_kept(rig, from));
     (from, number)
 }
@@ -506,6 +507,7 @@ fn snapshot_lock_keeps_a_replica_that_was_removed_but_not_yet_deleted() {
         epoch: group(&fixture).epoch,
         lost: device(3),
         spare: None,
+        keeps_listed: false,
         cause: String::new(),
     };
     fixture.apply(removal).unwrap();
@@ -531,6 +533,7 @@ fn replica_that_is_kept_for_a_cancelled_lowering_counts_as_room_for_its_group() 
         epoch: group(&fixture).epoch,
         lost: device(3),
         spare: None,
+        keeps_listed: false,
         cause: String::new(),
     };
     fixture.apply(removal).unwrap();

@@ -166,6 +166,7 @@ pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &Heal
     view.timeout = settings.timeout();
     view.follow(state, now);
     view.usage.forget_deleted(state);
+    view.forget_damage_of_dead_nodes(state, now);
     view.review_paths(state, now);
     let mut standings = AvailabilityMap::new(state, view, now, settings);
     standings.visited = view.next_groups(state, &standings, now);

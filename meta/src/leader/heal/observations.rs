@@ -330,6 +330,29 @@ impl Observations {
         }
     }
 
+    /// Forgets the damage that a dead node has reported in volumes of which it no longer has a replica. Only the node's
+    /// next heartbeat would otherwise withdraw the report, and a node that is gone for good sends none.
+    pub(super) fn forget_damage_of_dead_nodes(&mut self, state: &State, now: Time) {
+        let dead = self.damaged().filter(|(node, _)| !self.is_alive(*node, now));
+        let mut remaining = Vec::new();
+        for (node, volumes) in dead {
+            let is_own = |device: &DeviceId| state.devices().get(device).is_some_and(|it| it.node == node);
+            let has_replica = |volume: &VolumeId| {
+                let mut groups = state.groups_of(*volume);
+                groups.any(|(_, group)| group.listed_devices().any(is_own))
+            };
+            // A full list stands for further volumes, which it could not name.
+            let may_name_more = volumes.len() >= DAMAGED_VOLUMES_MAX
+                && state.devices_of(node).any(|(id, _)| !state.groups_on(id).is_empty());
+            if !may_name_more && !volumes.iter().all(has_replica) {
+                remaining.push((node, Vec::from_iter(volumes.iter().copied().filter(has_replica))));
+            }
+        }
+        for (node, volumes) in remaining {
+            self.record_damaged(node, volumes, state);
+        }
+    }
+
     /// Records a status `report` from the client that has attached `volume`. Returns false and ignores the report if
     /// another client has attached the volume since.
     pub fn record_attachment(&mut self, volume: VolumeId, report: AttachmentReport, state: &State, now: Time) -> bool {

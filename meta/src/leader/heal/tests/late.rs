@@ -380,3 +380,18 @@ fn the_leader_requests_the_size_of_an_old_replica_of_a_degraded_group() {
         report_usage(&mut story, 3, 600, Some(600));
     }
 }
+
+#[test]
+fn damage_report_of_a_dead_node_is_forgotten_once_its_replica_is_replaced() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    damage(&mut story, true);
+    story.dies(1);
+    story.pass_with(None, 12);
+    story.configure(&[2, 3], &[]);
+    story.pass_with(None, 30);
+    assert!(story.view.is_damaged(FIRST.volume), "the replica may still return");
+    story.pass_with(None, 30);
+    assert_eq!(story.group().stale, [device(4)]);
+    assert!(!story.view.is_damaged(FIRST.volume));
+}

@@ -70,8 +70,8 @@ impl Spread {
 }
 
 numbered! {
-    /// Reason for moving a replica to another device. Moves for any reason except `Safety` have lower priority than
-    /// repairs.
+    /// Reason for moving a replica to another device. Moves for any reason except `Safety` and `Reinstatement` have
+    /// lower priority than repairs.
     pub enum MovePurpose {
         /// The source device is lost or being drained, or shares a failure domain with another replica.
         Safety = 1,
@@ -82,6 +82,8 @@ numbered! {
         Profile = 3,
         /// The target device is emptier, so the move balances space usage.
         Balance = 4,
+        /// The target device is a former member, which may have intact copies of lost blocks (rules 74 and FD7).
+        Reinstatement = 5,
     }
 }
 
@@ -615,11 +617,11 @@ impl Group {
     }
 
     /// Returns the group's replica move in progress, if it is an optional one, such as for balancing. Returns `None`
-    /// for a move with `MovePurpose::Safety`, away from a lost, drained or badly placed device.
+    /// for a move away from a lost, drained or badly placed device, or back to a former member.
     pub fn optional_move(&self) -> Option<&Move> {
         self.moving
             .as_ref()
-            .filter(|moving| moving.purpose != MovePurpose::Safety)
+            .filter(|moving| !matches!(moving.purpose, MovePurpose::Safety | MovePurpose::Reinstatement))
     }
 
     /// Returns whether `device` is an in-sync or joining member of the group.

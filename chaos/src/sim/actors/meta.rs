@@ -373,7 +373,7 @@ impl MetaActor {
     fn check_proposal(&self, ctx: &mut Ctx<'_>, command: &Command) {
         match (command, &self.sizes, &self.lies) {
             (Command::Replica(ReplicaCommand::MoveMember(moving)), Some(sizes), _)
-                if moving.purpose != MovePurpose::Safety =>
+                if !matches!(moving.purpose, MovePurpose::Safety | MovePurpose::Reinstatement) =>
             {
                 ctx.out.push(Output::Moves(judge_move(self.state(), sizes, moving)));
             }

@@ -86,6 +86,8 @@ pub(crate) struct AvailabilityMap {
     /// Old replicas on devices that returned after being replaced. They may have good copies of blocks that are damaged
     /// on the group's current members, so they are kept even on a draining or full device.
     may_repair: BTreeSet<(GroupId, DeviceId)>,
+    /// The replicas in `may_repair` whose device is down or unreachable.
+    absent: BTreeSet<(GroupId, DeviceId)>,
     /// Replicas on devices that are up, but that a failing network path has made useless for too long (rule NP2).
     pub(super) unreachable: BTreeSet<(GroupId, DeviceId)>,
     /// Stale members on devices that are up, but that have been failing to rejoin for too long.
@@ -115,6 +117,7 @@ impl AvailabilityMap {
             unreachable: view.paths.overdue.clone(),
             unable_to_rejoin: view.rejoins.overdue.clone(),
             may_repair: uncompared_late_replicas(view),
+            absent: view.absent_late_replicas(state, now),
         }
     }
 
@@ -124,6 +127,13 @@ impl AvailabilityMap {
 
     pub(crate) fn is_up(&self, device: &DeviceId) -> bool {
         self.of(device) == Availability::Up
+    }
+
+    /// Whether group `id` has no change in progress or pending. A former member that stays listed for the reads that
+    /// wait for it does not count, because that can last indefinitely (rule FD17).
+    pub(super) fn is_idle(&self, id: GroupId, group: &Group) -> bool {
+        let is_absent = |device: &DeviceId| is_former_member(group, device) && self.absent.contains(&(id, *device));
+        group.joining.is_empty() && group.moving.is_none() && group.stale.iter().all(is_absent)
     }
 
     pub(super) fn is_unreachable(&self, id: GroupId, device: &DeviceId) -> bool {
@@ -172,6 +182,7 @@ pub fn decide(state: &State, view: &mut Observations, now: Time, settings: &Heal
     standings.visited = view.next_groups(state, &standings, now);
     view.note_absent_replicas(state, &standings, &standings.visited, now);
     standings.may_repair = uncompared_late_replicas(view);
+    standings.absent = view.absent_late_replicas(state, now);
     view.review_rejoins(state, &standings.visited, now);
     standings.unable_to_rejoin.clone_from(&view.rejoins.overdue);
     assign(state, view, &standings, now);
@@ -212,8 +223,7 @@ fn needed_change(
     group: &Group,
     standings: &AvailabilityMap,
 ) -> Option<MembershipChange> {
-    let is_idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
-    if let Some(lost) = unejectable_lost_member(id, volume, group, standings).filter(|_| is_idle) {
+    if let Some(lost) = unejectable_lost_member(id, volume, group, standings).filter(|_| standings.is_idle(id, group)) {
         return Some(MembershipChange::Move(lost));
     }
     // During a move the group has one extra replica.
@@ -408,6 +418,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
         }
         let is_move = matches!(want, MembershipChange::Move(_));
         let stays_listed = |device: &DeviceId| stays_listed(state, view, standings, (id, group), device, now);
+        let blocking = unejectable_lost_member(id, volume, group, standings);
         let (lost, spare) = match want {
             MembershipChange::Add if searches.next().is_none() => break,
             MembershipChange::Add => {
@@ -415,10 +426,10 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 replacements.extend(queue.add_replica(spares, id, group));
                 continue;
             }
-            // A lost member that blocks writes is replaced only in a group without stale members, and that comes first.
+            // A lost member that blocks writes is replaced only in an idle group, so only known damage may delay this.
             MembershipChange::Remove(awaited)
                 if is_awaited(state, view, standings, (id, group), &awaited, now)
-                    && unejectable_lost_member(id, volume, group, standings).is_none() =>
+                    && (blocking.is_none() || view.may_repair(id, &awaited)) =>
             {
                 let has_turn = queue.in_progress < REBUILDS_MAX.0 && queue.has_free_slot(&awaited);
                 let is_unreachable = view.has_failing_path(state, id, &awaited, now);
@@ -428,7 +439,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                     continue;
                 }
                 // A holder lets a device join a complete group only as the destination of a move.
-                if let Some(command) = move_back(state, (id, group), awaited) {
+                if let Some(command) = move_back(state, (id, group), awaited, blocking) {
                     *queue.filling.entry(awaited).or_default() += 1;
                     queue.in_progress += 1;
                     replacements.push(command);
@@ -444,7 +455,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 // one.
                 let others = group.joining.iter().chain(&group.stale).copied();
                 let is_gone = |it: &DeviceId| standings.is_lost(it) || standings.is_unreachable(id, it);
-                let is_next = |it: &DeviceId| *it != lost && is_gone(it) && group.moving.is_none();
+                let is_next = |it: &DeviceId| *it != lost && is_gone(it) && group.moving.is_none() && !is_move;
                 let mut all = [lost].into_iter().chain(others.filter(is_next));
                 let has_turn = |device: &DeviceId| queue.has_free_slot(device);
                 let with_spare = |lost: DeviceId| {
@@ -463,6 +474,13 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                     // Cancel the move. A new move may target the failure domain of the leaving replica, which a spare
                     // may not.
                     None if is_only_target(volume, group, &lost) => (lost, None),
+                    // Writes are blocked, and the only spares share a failure domain with an absent former member.
+                    None if is_move && !spares.has(id, lost) => {
+                        match group.stale.iter().find(|it| spares.has(id, **it)) {
+                            Some(absent) => (*absent, None),
+                            None => continue,
+                        }
+                    }
                     None => continue,
                 }
             }

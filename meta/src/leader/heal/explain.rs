@@ -12,6 +12,7 @@ use cairn_proto::units::ByteSize;
 use super::balance::{ActiveMoves, misplaced_device};
 use super::condition::{GroupCondition, HealthEvaluator, Repair, RepairState};
 use super::decide::{AvailabilityMap, ChangeQueue, HealSettings, MembershipChange, loss_reason, reachable_replicas};
+use super::late_replicas::stays_listed;
 use super::moves::{healthy_groups, usable};
 use super::observations::Observations;
 use super::verifications::VerificationState;
@@ -307,7 +308,16 @@ impl<'a> Explainer<'a> {
             &device,
             self.now,
         );
+        let (state, observations) = (self.state, self.observations);
+        let stays_listed = stays_listed(state, observations, self.availability, (id, group), &device, self.now);
         match *want {
+            MembershipChange::Remove(member) if member == device && observations.may_repair(id, &device) => {
+                Some(diagnosis(
+                    "damaged",
+                    "the replica may have the only intact copy of damaged blocks, so it is kept until the volume's \
+                     client can reach it",
+                ))
+            }
             MembershipChange::Remove(member) if member == device => Some(diagnosis(
                 "surplus",
                 "the replica is no longer needed and is being removed from its group",
@@ -321,7 +331,11 @@ impl<'a> Explainer<'a> {
                     REBUILDS_MAX.0,
                     REBUILDS_MAX.1
                 );
-                Some(self.explain_search(id, device, &cause, diagnosis("queued", turn)))
+                let vacancy = match stays_listed {
+                    true => self.spares.vacancy_beside(id, device),
+                    false => self.spares.vacancy(id, device),
+                };
+                Some(self.explain_vacancy(id, &vacancy, &cause, diagnosis("queued", turn)))
             }
             _ => None,
         }

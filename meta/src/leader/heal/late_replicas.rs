@@ -17,9 +17,10 @@ use cairn_proto::time::Time;
 use super::decide::AvailabilityMap;
 use super::moves::{CopyCounts, begin, healthy_groups, usable};
 use super::observations::Observations;
-use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS};
+use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS};
 use crate::state::command::{Command, MoveMember};
 use crate::state::model::{Group, MovePurpose, State, Volume};
+use crate::state::nodes::space::Fullness;
 
 /// The cause of a move that puts a late replica back into its group.
 const REINSTATEMENT_CAUSE: &str = "the volume has corrupt blocks, and the target device may have intact copies of them";
@@ -68,6 +69,17 @@ impl Observations {
         self.completed
             .retain(|id, (epoch, _)| state.groups().get(id).is_some_and(|group| group.epoch == *epoch));
         for (id, volume, group) in state.resolve(groups.iter().filter(|id| state.groups().contains_key(id))) {
+            // An earlier leader may have begun the move that brings a former member back.
+            if let Some(moving) = group
+                .moving
+                .as_ref()
+                .filter(|it| it.purpose == MovePurpose::Reinstatement)
+                && !group.in_sync.contains(&moving.to)
+                && self.late.len() < LATE_COPIES_MAX
+                && self.may_be_damaged(state, id, &moving.to, now)
+            {
+                self.late.insert((id, moving.to), true);
+            }
             let is_complete = is_complete(volume, group);
             for device in group.stale.iter().filter(|it| is_former_member(group, it)) {
                 if standings.is_lost(device) {
@@ -82,7 +94,8 @@ impl Observations {
                 }
                 if self.served_for(device, now).is_none() || self.has_failing_path(state, id, device, now) {
                     self.late.insert((id, *device), true);
-                } else if is_complete {
+                } else if is_complete && state.devices()[device].fullness() != Fullness::Full {
+                    // A full device could not finish the move back. Rule 74 keeps its data until it has room.
                     self.late.entry((id, *device)).or_insert(true);
                 }
             }
@@ -140,7 +153,7 @@ impl Observations {
     }
 
     /// Whether the volume of group `id` has reported damage, or this leader is too new to know.
-    pub(super) fn may_be_damaged(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+    fn may_be_damaged(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
         self.is_damage_reported(state, id, device) || members.any(|member| self.is_unknown(member, now))
     }
@@ -162,6 +175,16 @@ impl Observations {
     /// members, and has not yet been compared with them.
     pub(super) fn may_repair(&self, id: GroupId, device: &DeviceId) -> bool {
         self.late.get(&(id, *device)) == Some(&true)
+    }
+
+    /// Returns the replicas that [may repair](Self::may_repair) their group, but can't be compared with it now, because
+    /// their device is down or unreachable.
+    pub(super) fn absent_late_replicas(&self, state: &State, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
+        let uncompared = self.late.iter().filter(|(_, waits)| **waits).map(|(key, _)| *key);
+        let is_absent = |(id, device): &(GroupId, DeviceId)| {
+            self.served_for(device, now).is_none() || self.has_failing_path(state, *id, device, now)
+        };
+        uncompared.filter(is_absent).collect()
     }
 
     /// Iterates over the devices whose replica is no longer a member of its group, but is kept because it may have good
@@ -188,11 +211,25 @@ impl Observations {
         late.retain(|(id, device), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, device, now));
         let groups: Vec<GroupId> = late.keys().map(|(id, _)| *id).collect();
         for id in groups {
-            let members = state.groups()[&id].in_sync.iter();
-            late.extend(members.map(|device| ((id, *device), false)));
+            for device in &state.groups()[&id].in_sync {
+                if self.is_in_use(id, device, now) {
+                    late.insert((id, *device), false);
+                } else if late.get(&(id, *device)) == Some(&false) {
+                    late.remove(&(id, *device));
+                }
+            }
         }
         late.retain(|key, waits| *waits || (self.is_served(&key.1, now) && !self.paths.overdue.contains(key)));
         self.late = late;
+    }
+
+    /// Whether the holder of group `id` has had the chance to compare its member `device`. A member that has just
+    /// restarted is still in sync, but the holder may eject it before it has reconnected.
+    fn is_in_use(&self, id: GroupId, device: &DeviceId, now: Time) -> bool {
+        let report = self.attachment(id.volume).and_then(|it| it.groups.get(&id.index));
+        let progress = report.and_then(|it| it.members.get(device));
+        let steady = Duration::from_millis(NODE_SILENCE_MS);
+        self.served_for(device, now).is_some_and(|served| served >= steady) && progress.is_none_or(|it| it.connected)
     }
 }
 
@@ -249,12 +286,22 @@ fn may_rejoin(state: &State, standings: &AvailabilityMap, id: GroupId, device: &
 }
 
 /// Returns the move that puts the ejected member `device` back into group `id`, which is complete without it.
-/// Returns `None` if the device can't take the place of any member.
-pub(super) fn move_back(state: &State, (id, group): (GroupId, &Group), device: DeviceId) -> Option<Command> {
+/// It takes the place of the member `lost`, if there is one. Returns `None` if it can't take the place of any member.
+pub(super) fn move_back(
+    state: &State,
+    (id, group): (GroupId, &Group),
+    device: DeviceId,
+    lost: Option<DeviceId>,
+) -> Option<Command> {
     let volume = &state.volumes()[&id.volume];
     let mut unlisted = group.clone();
     unlisted.stale.retain(|it| *it != device);
-    let from = group.in_sync.iter().copied().find(|from| {
+    let mut members = group
+        .in_sync
+        .iter()
+        .copied()
+        .filter(|it| lost.is_none_or(|lost| lost == *it));
+    let from = members.find(|from| {
         let mut without = unlisted.clone();
         without.in_sync.retain(|it| it != from);
         state
@@ -268,7 +315,7 @@ pub(super) fn move_back(state: &State, (id, group): (GroupId, &Group), device: D
         epoch: group.epoch,
         from,
         to: device,
-        purpose: MovePurpose::Safety,
+        purpose: MovePurpose::Reinstatement,
         cause: REINSTATEMENT_CAUSE.to_string(),
     };
     Some(command.into())
@@ -310,7 +357,8 @@ pub(super) fn reinstatements(
             Some((*from, to))
         });
         coverage::hit_if(chosen.is_some(), Mark::LateReplicaReinstated);
-        commands.extend(chosen.map(|places| begin(load, id, group, places, REINSTATEMENT_CAUSE)));
+        let reason = (MovePurpose::Reinstatement, REINSTATEMENT_CAUSE);
+        commands.extend(chosen.map(|places| begin(load, id, group, places, reason)));
     }
     commands
 }

@@ -51,18 +51,18 @@ fn should_continue(
 ) -> bool {
     let volume = &state.volumes()[&id.volume];
     let group = &state.groups()[id];
-    let Move { from, to, purpose } = moving;
+    let Move { from, to, .. } = moving;
     let is_lost = standings.is_lost(from) || standings.refuses(*id, from) || standings.is_unreachable(*id, from);
     if is_lost || view.served_for(from, now).is_none() || view.may_repair(*id, to) {
         return true;
     }
-    if *purpose != MovePurpose::Safety {
+    if group.optional_move().is_some() {
         return balance::should_continue(state, standings, *id)
             && unejectable_lost_member(*id, volume, group, standings).is_none();
     }
     let is_closer = nearest(state, group, from, to) < nearest(state, group, from, from);
-    // An earlier leader may have begun this move to bring back the only good copy of a lost block (rule FD7).
-    let may_bring_back = view.may_be_damaged(state, *id, to, now);
+    // A recovery of the metadata forgets that a move was to bring back the only good copy of a lost block (rule FD7).
+    let may_bring_back = view.is_damage_reported(state, *id, to) || view.is_damage_unknown(group, now);
     (state.is_draining(from) || is_closer || may_bring_back)
         && unejectable_lost_member(*id, volume, group, standings).is_none()
 }
@@ -158,7 +158,8 @@ fn drains(
             let to = spares.choose(&spares.vacancy(id, *from), |device| has_free_slot(load, device))?;
             Some((*from, to))
         });
-        commands.extend(chosen.map(|places| begin(load, id, group, places, "the device is being drained")));
+        let reason = (MovePurpose::Safety, "the device is being drained");
+        commands.extend(chosen.map(|places| begin(load, id, group, places, reason)));
     }
     commands
 }
@@ -203,7 +204,7 @@ fn spreads(
         if let Some(places) = chosen {
             let cause = "spreading replicas: this one shares a host, rack or room with another, and a device further \
                 away has free space";
-            commands.push(begin(load, id, group, places, cause));
+            commands.push(begin(load, id, group, places, (MovePurpose::Safety, cause)));
         }
     }
     (commands, ids.next().copied())
@@ -255,7 +256,7 @@ pub(super) fn begin(
     id: GroupId,
     group: &Group,
     (from, to): (DeviceId, DeviceId),
-    cause: &str,
+    (purpose, cause): (MovePurpose, &str),
 ) -> Command {
     load.moving += 1;
     *load.filling.entry(to).or_default() += 1;
@@ -265,22 +266,22 @@ pub(super) fn begin(
         epoch: group.epoch,
         from,
         to,
-        purpose: MovePurpose::Safety,
+        purpose,
         cause: cause.to_string(),
     };
     command.into()
 }
 
 /// Filters `ids` to the healthy groups: those with all replicas in sync and reachable, and no join or move pending.
+/// They may list former members that can't return yet.
 pub(super) fn healthy_groups<'a>(
     state: &'a State,
     standings: &AvailabilityMap,
     ids: impl IntoIterator<Item = &'a GroupId>,
 ) -> impl Iterator<Item = (GroupId, &'a Volume, &'a Group)> {
-    state.resolve(ids).filter(|(_, volume, group)| {
-        let idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
+    state.resolve(ids).filter(|(id, volume, group)| {
         let all = group.in_sync.len() >= usize::from(volume.replicas);
-        idle && all && group.in_sync.iter().all(|device| standings.is_up(device))
+        standings.is_idle(*id, group) && all && group.in_sync.iter().all(|device| standings.is_up(device))
     })
 }
 

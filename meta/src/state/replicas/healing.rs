@@ -7,7 +7,7 @@ use cairn_proto::ids::*;
 use crate::limits::{REPORTS_MAX, STALE_MAX, TEXT_BYTES_MAX};
 use crate::state::command::{MoveMember, NoteDevices, ReplaceMember};
 use crate::state::events::{Event, EventCause, EventDetails};
-use crate::state::model::{DeviceState, Group, Move, State, Volume};
+use crate::state::model::{DeviceState, Group, Move, MovePurpose, State, Volume};
 use crate::state::{Outcome, Refusal, placement};
 
 impl State {
@@ -104,6 +104,12 @@ impl State {
         }
         // If a replica was to move to the lost device, it moves to the spare instead.
         next.moving = next.moving.and_then(|moving| match moving.to == lost {
+            // The spare is no former member.
+            true if moving.purpose == MovePurpose::Reinstatement => spare.map(|to| Move {
+                to,
+                purpose: MovePurpose::Safety,
+                ..moving
+            }),
             true => spare.map(|to| Move { to, ..moving }),
             false => Some(moving),
         });

@@ -191,10 +191,51 @@ fn new_leader_continues_the_move_that_brings_back_an_absent_member() {
     story.alive.push(3);
     story.pass_with(None, 5);
     let moving = story.group().moving.expect("the returned member takes a place");
+    let drain = DrainNode {
+        node: NodeId(3),
+        drain: true,
+        unresponsive: Vec::new(),
+    };
+    story.fixture.apply(drain).unwrap();
     story.view.reset(story.now);
     damage(&mut story, true);
     story.pass_with(None, 20);
     assert_eq!(story.group().moving, Some(moving));
+}
+
+#[test]
+fn drain_continues_in_a_group_that_lists_an_absent_member() {
+    let mut story = with_one_absent();
+    let drain = DrainNode {
+        node: NodeId(2),
+        drain: true,
+        unresponsive: Vec::new(),
+    };
+    story.fixture.apply(drain).unwrap();
+    story.pass_with(None, 3);
+    let group = story.group();
+    assert_eq!(group.moving.map(|it| (it.from, it.to)), Some((device(2), device(5))));
+    assert!(group.stale.contains(&device(3)));
+}
+
+#[test]
+fn member_that_is_ejected_just_after_its_restart_does_not_count_as_compared() {
+    let mut story = with_one_back();
+    damage(&mut story, true);
+    assert!(!drops(&mut story, 3));
+    story.pass_with(None, 2);
+    let leaving = story.group().moving.expect("device 3 takes a place").from.uuid.0[0];
+    story.dies(leaving);
+    story.pass_with(None, 8);
+    story.alive.push(leaving);
+    story.pass_with(None, 1);
+    let left: Vec<u8> = [1, 2, 3, 4].into_iter().filter(|it| *it != leaving).collect();
+    story.configure(&[1, 2, 4], &[3]);
+    story.configure(&left, &[]);
+    // Device 1 is the one that leaves, and its own damage would be no reason to keep it.
+    story.view.record_damaged(NodeId(2), [FIRST.volume], &story.fixture.0);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().moving.map(|it| it.to), Some(device(leaving)));
 }
 
 #[test]
@@ -394,4 +435,36 @@ fn damage_report_of_a_dead_node_is_forgotten_once_its_replica_is_replaced() {
     story.pass_with(None, 30);
     assert_eq!(story.group().stale, [device(4)]);
     assert!(!story.view.is_damaged(FIRST.volume));
+}
+
+#[test]
+fn lost_member_that_blocks_writes_is_replaced_while_an_absent_member_stays_listed() {
+    let mut volume = create("v", GIB);
+    (volume.settings.replicas, volume.settings.write_quorum) = (2, 2);
+    let mut story = Story::of(volume);
+    story.attach(1, false);
+    story.dies(2);
+    story.pass_with(None, 8);
+    let command = MoveMember {
+        volume: FIRST.volume,
+        index: FIRST.index,
+        epoch: story.group().epoch,
+        from: device(2),
+        to: device(3),
+        purpose: MovePurpose::Safety,
+        cause: String::new(),
+    };
+    story.fixture.apply(command).unwrap();
+    story.configure(&[1, 2], &[3]);
+    story.configure(&[1, 2, 3], &[]);
+    story.configure(&[1, 3], &[]);
+    damage(&mut story, true);
+    story.pass_with(None, 5);
+    let mut failure = Story::uses(3, 0);
+    failure.devices[0].failed = true;
+    story.fixture.apply(failure).unwrap();
+    story.pass_with(None, 3);
+    let group = story.group();
+    assert_eq!(group.moving.as_ref().map(|it| it.from), Some(device(3)));
+    assert!(group.stale.contains(&device(2)), "{group:?}");
 }

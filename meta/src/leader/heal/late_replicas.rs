@@ -29,8 +29,8 @@ impl Observations {
     /// Whether `device` may drop its replica of group `id`. `last` is the epoch of the last group configuration that
     /// included the device.
     pub fn is_unneeded(&mut self, state: &State, id: GroupId, device: &DeviceId, last: Epoch, now: Time) -> bool {
+        self.usage.record_listed(state, id, device);
         if !state.may_drop_replica(id, device, last) {
-            self.usage.record_listed(state, id, device);
             return state.is_deleted(id.volume);
         }
         let has_config = self.quorum_has_config(state, id);

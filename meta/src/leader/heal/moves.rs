@@ -20,7 +20,7 @@ use crate::limits::{
     SPREAD_LOOKS_MAX, SPREAD_STEADY_MS, SPREADS_MAX,
 };
 use crate::state::command::{Command, MoveMember, ReplaceMember};
-use crate::state::model::{Group, Move, MovePurpose, Spread, State, Volume};
+use crate::state::model::{DeviceState, Group, Move, MovePurpose, Spread, State, Volume};
 use crate::state::placement::{Site, SpareSelector};
 
 /// Returns how close `device` is to the nearest in-sync member of `group` other than `from`. A higher value means more
@@ -238,13 +238,32 @@ fn sample_domains(state: &State) -> [Vec<Site<'_>>; 3] {
 /// Returns the devices that can take a replica. Includes only those that a recent heartbeat to this leader has actually
 /// listed.
 pub(super) fn usable<'a>(state: &'a State, view: &'a Observations, now: Time) -> SpareSelector<'a> {
+    let is_active = |device: &DeviceId| {
+        state
+            .devices()
+            .get(device)
+            .is_some_and(|it| it.state == DeviceState::Active)
+    };
     SpareSelector::new(
         state,
         move |device| view.served_for(device, now).is_none(),
         |id| view.usage.credible_bytes(state, id),
     )
     .avoiding(move |id, device| view.is_unreachable(state, id, device, now))
-    .reusing(|id| view.usage.kept_replicas(state, id))
+    .reusing(move |id| {
+        // The state lists a device as unresponsive for a while after its return, when old replicas are dropped again.
+        let is_kept = state.groups().get(&id).is_some_and(|group| {
+            state.volumes()[&id.volume].keeps_old_replicas(group)
+                || group
+                    .in_sync
+                    .iter()
+                    .any(|member| !view.is_served(member, now) || !is_active(member))
+        });
+        match is_kept {
+            true => view.usage.kept_replicas(state, id),
+            false => BTreeMap::new(),
+        }
+    })
 }
 
 fn has_free_slot(load: &CopyCounts, device: &DeviceId) -> bool {

@@ -9,6 +9,7 @@ use super::savings::ReplicaSavings;
 use crate::limits::{GROWTH_HALF_LIFE_MS, LEAVING_REPLICAS_MAX};
 use crate::state::State;
 use crate::state::collections::watchlist::SweepCursor;
+use crate::state::model::DeviceState;
 use crate::state::nodes::space::Fullness;
 
 /// Space that one snapshot, or the volume's current contents, uses in one replica.
@@ -348,11 +349,16 @@ impl Usage {
     }
 }
 
-/// Whether `device` is outside group `id`, but may not drop a replica of it because too few members are in sync.
+/// Whether `device` is outside group `id`, but may not drop a replica of it, because too few members are in sync or one
+/// of them is down (rule 74).
 fn is_kept(state: &State, id: GroupId, device: &DeviceId) -> bool {
+    let is_down = |member: &DeviceId| {
+        let known = state.devices().get(member);
+        known.is_none_or(|it| it.unresponsive || it.state != DeviceState::Active)
+    };
     state.groups().get(&id).is_some_and(|group| {
         group.listed_devices().all(|listed| listed != device)
-            && state.volumes()[&id.volume].keeps_old_replicas(group)
+            && (state.volumes()[&id.volume].keeps_old_replicas(group) || group.in_sync.iter().any(is_down))
             && state.devices().contains_key(device)
     })
 }

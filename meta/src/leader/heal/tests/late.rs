@@ -468,3 +468,16 @@ fn lost_member_that_blocks_writes_is_replaced_while_an_absent_member_stays_liste
     assert_eq!(group.moving.as_ref().map(|it| it.from), Some(device(3)));
     assert!(group.stale.contains(&device(2)), "{group:?}");
 }
+
+#[test]
+fn old_replica_counts_as_reusable_while_a_member_that_is_still_in_sync_is_down() {
+    let mut story = with_one_back();
+    report_usage(&mut story, 3, 600, None);
+    story.dies(4);
+    story.pass_with(None, 12);
+    assert!(!drops(&mut story, 3));
+    assert!(story.view.usage.wants_full_report(&device(3)));
+    report_usage(&mut story, 3, 600, Some(600));
+    let kept = story.view.usage.kept_replicas(&story.fixture.0, FIRST);
+    assert_eq!(Vec::from_iter(kept), [(device(3), 600 * GIB)]);
+}

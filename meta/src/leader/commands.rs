@@ -65,6 +65,12 @@ impl Leader {
                 self.check_compactable(cx, state.find(&start.volume)?.0)?
             }
             Command::Volume(VolumeCommand::UpdateVolume(update)) => self.prepare_update(cx, update)?,
+            Command::Replica(command::ReplicaCommand::ConfirmQuorum(confirm)) => {
+                let (id, _) = state.find(&confirm.volume)?;
+                let members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
+                let mut nodes = members.filter_map(|device| Some(state.devices().get(device)?.node));
+                confirm.is_damaged = nodes.any(|node| self.term.observations.has_damage_on(id, node));
+            }
             Command::Node(NodeCommand::AssignDevice(assign)) => {
                 self.term.twins.forget(&state.identities_of_device(assign.device))
             }

@@ -101,6 +101,7 @@ pub(super) fn amend(volume: VolumeRef, generation: Generation, amendment: &Amend
             volume,
             generation,
             revision,
+            is_damaged: false,
         }
         .into(),
         Amendment::EndOrigin(epochs) => EndOrigin {

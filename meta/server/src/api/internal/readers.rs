@@ -177,6 +177,7 @@ pub(crate) async fn confirm_quorum(mut call: Call, request: ConfirmQuorumRequest
         volume: call.target_volume(request.volume)?,
         generation: generation(request.generation).map_err(refusal_status)?,
         revision: Revision(request.revision),
+        is_damaged: false,
     };
     change_volume(&call, command).await
 }

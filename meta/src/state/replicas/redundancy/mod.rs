@@ -73,6 +73,8 @@ record! {
         pub generation: Generation,
         /// The volume's revision whose quorums the holder has adopted.
         pub revision: Revision,
+        /// Whether the node of an in-sync replica reports damaged blocks in the volume. The leader fills this in.
+        pub is_damaged: bool,
     }
 }
 
@@ -374,8 +376,13 @@ impl State {
         // The confirmation of an earlier announcement says nothing about the present one.
         let is_confirmed = |change: &ReplicaChange| change.announced.is_some_and(|it| it <= command.revision);
         if let Some(change) = volume.replica_change.filter(is_confirmed) {
-            self.confirm_change(id, change);
-            self.advance_redundancy(time_ms, id);
+            // Damage since the verification may have left the only intact copy on a replica that would go (rule RC6).
+            if command.is_damaged && self.needs_verification(id, change) {
+                self.request_verification(id, change);
+            } else {
+                self.confirm_change(id, change);
+                self.advance_redundancy(time_ms, id);
+            }
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }

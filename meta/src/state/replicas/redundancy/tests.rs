@@ -11,7 +11,9 @@ use super::*;
 use crate::leader::heal::Observations;
 use crate::leader::heal::explain::explain;
 use crate::leader::testing::{OWN_ID, Rig};
-use crate::state::command::{CreateVolume, ReplaceMember, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings};
+use crate::state::command::{
+    Command, CreateVolume, ReplaceMember, SetProfile, SettingsPatch, UpdateVolume, VolumeSettings,
+};
 use crate::state::history::tests::{V, W, clone};
 use crate::state::model::Spread;
 use crate::state::protection::tests::lock;
@@ -80,6 +82,7 @@ fn confirmation(fixture: &Fixture) -> ConfirmQuorum {
         volume: by_name("v"),
         generation: volume(fixture).generation,
         revision: volume(fixture).revision,
+        is_damaged: false,
     }
 }
 
@@ -316,6 +319,24 @@ fn confirming_a_replica_reduction_removes_an_unverified_joining_member() {
     configure(&mut fixture, &[device(2), device(3)], &[device(1)]);
     confirm(&mut fixture);
     assert!(group(&fixture).listed_devices().all(|it| *it != device(1)));
+}
+
+#[test]
+fn damage_after_the_verification_makes_a_replica_reduction_verify_again() {
+    let mut rig = Rig::new(3);
+    rig.apply(create_with(3));
+    rig.apply(attach("v", 1, false));
+    configure(&mut rig.fixture, &[device(2), device(3)], &[]);
+    rig.apply(set(1));
+    verify(&mut rig.fixture);
+    rig.node(2).heartbeat.damaged = vec![V.0];
+    rig.pass(1);
+    let mut command = Command::from(confirmation(&rig.fixture));
+    let prepared = rig.call(|leader, cx| leader.prepare_command(cx, &crate::health::operator(), &mut command));
+    prepared.unwrap();
+    rig.apply(command);
+    assert!(volume(&rig.fixture).verification().is_some());
+    assert!(group(&rig.fixture).listed_devices().any(|it| *it == device(1)));
 }
 
 #[test]

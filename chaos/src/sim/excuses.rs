@@ -69,7 +69,7 @@ excuses! {
     };
     INTACT_REPLICA_REPLACED = Excuse {
         name: "intact-replica-replaced",
-        what: "an I/O error for a block that is corrupted on one of two replicas, after a rebuild replaced the other",
+        what: "an I/O error for a block that is corrupted on one replica, after a rebuild replaced the only intact one",
         when: "until the replaced device has been back for 30 s",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",

@@ -5,8 +5,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use cairn_meta::state::State;
 use cairn_meta::state::events::EventDetails;
-use cairn_proto::ids::{DeviceUuid, VolumeId};
+use cairn_proto::ids::{DeviceUuid, GroupId, VolumeId};
 
 use super::excuses::Excuse;
 use super::process::Process;
@@ -55,41 +56,22 @@ impl World {
         *self.errors.entry("DamagedUntilReturn".to_string()).or_default() += 1;
     }
 
-    /// Whether a rebuild has replaced the intact replica of `block`, in a volume that may have only two replicas. That
-    /// is so if the leader has taken a replica off a healthy device that was down or declared lost (rule FD8), and that
-    /// device has not been back for `REINSTATE_BOUND` yet.
+    /// Whether a rebuild may have replaced the only intact replica of `block`. That is so if the leader has taken a
+    /// replica off a healthy device that was down or declared lost (rule FD8), and that device has not been back for
+    /// `REINSTATE_BOUND` yet. With more than two replicas only a device that was declared lost counts, because other
+    /// faults leave time to repair the block.
     fn has_replaced_intact_replica(&self, volume: VolumeId, block: u64) -> bool {
         let position = self.index_of(volume);
-        if self.volumes[position].created.volume.replicas > 2 {
-            return false;
-        }
+        let may_have_two = self.volumes[position].created.volume.replicas <= 2;
         let group = self.group_at(position, block);
-        let Some(state) = self.newest_state() else { return false };
         let corrupting = self.setup.device(self.victim()).uuid;
-        // A device that a recovery has declared lost counts as failed, so the cause of its move does not say "down".
-        let was_declared_lost = |uuid: DeviceUuid, moved_at: u64| {
-            let earlier = state.events().rev().filter(|(id, _)| *id < moved_at);
-            let mut changes = earlier.filter_map(|(_, event)| match &event.details {
-                EventDetails::DeviceDeclaredLost { device } if device.uuid == uuid => Some(true),
-                EventDetails::DeviceRecovered { device } if device.uuid == uuid => Some(false),
-                _ => None,
-            });
-            changes.next() == Some(true)
+        let is_intact_and_away = |uuid: DeviceUuid| {
+            let is_back = |node| self.setup.device(node).uuid == uuid && self.has_long_been_back(node);
+            uuid != corrupting && self.recoveries.seen.was_in_sync(group, uuid) && !(0..self.options.nodes).any(is_back)
         };
-        state.events().any(|(id, event)| {
-            // An in-sync replica is moved. An ejected one is replaced, or released if the group is complete without it.
-            let (index, replaced) = match &event.details {
-                EventDetails::Moving { group, from, .. } => (*group, from.uuid),
-                EventDetails::Replaced { group, lost, .. } => (*group, lost.uuid),
-                EventDetails::Released { group, device } => (*group, device.uuid),
-                _ => return false,
-            };
-            let is_back = |node| self.setup.device(node).uuid == replaced && self.has_long_been_back(node);
-            (event.volume, index) == (Some(group.volume), group.index)
-                && replaced != corrupting
-                && (event.cause().starts_with("the device was down") || was_declared_lost(replaced, id))
-                && !(0..self.options.nodes).any(is_back)
-        })
+        // A recovery loses the events of earlier incarnations of the metadata.
+        let mut states = self.newest_state().into_iter().chain(&self.recoveries.lost_states);
+        states.any(|state| devices_given_up(state, group, may_have_two).any(is_intact_and_away))
     }
 
     /// Whether `node` has been running for `REINSTATE_BOUND` since all faults ended.
@@ -98,6 +80,34 @@ impl World {
         slot.zip(self.faulting.healed_at)
             .is_some_and(|(slot, healed_at)| slot.started_at.max(healed_at) + REINSTATE_BOUND <= self.now())
     }
+}
+
+/// Iterates over the devices that the events of `state` show to have left `group` because they were declared
+/// lost. With `includes_down`, also over those that had been down for `rebuild-after`.
+fn devices_given_up(state: &State, group: GroupId, includes_down: bool) -> impl Iterator<Item = DeviceUuid> {
+    // A device that a recovery has declared lost counts as failed, so the cause of its move does not say "down".
+    let was_declared_lost = |uuid: DeviceUuid, left_at: u64| {
+        let earlier = state.events().rev().filter(|(id, _)| *id < left_at);
+        let mut changes = earlier.filter_map(|(_, event)| match &event.details {
+            EventDetails::DeviceDeclaredLost { device } if device.uuid == uuid => Some(true),
+            EventDetails::DeviceRecovered { device } if device.uuid == uuid => Some(false),
+            _ => None,
+        });
+        changes.next() == Some(true)
+    };
+    state.events().filter_map(move |(id, event)| {
+        // An in-sync replica is moved. An ejected one is replaced, or released if the group is complete without it.
+        let (index, uuid) = match &event.details {
+            EventDetails::Moving { group, from, .. } => (*group, from.uuid),
+            EventDetails::Replaced { group, lost, .. } => (*group, lost.uuid),
+            EventDetails::Released { group, device } => (*group, device.uuid),
+            _ => return None,
+        };
+        let was_down = || includes_down && event.cause().starts_with("the device was down for");
+        let is_given_up =
+            (event.volume, index) == (Some(group.volume), group.index) && (was_down() || was_declared_lost(uuid, id));
+        is_given_up.then_some(uuid)
+    })
 }
 
 #[cfg(test)]

@@ -435,7 +435,7 @@ impl World {
         if self.options.compression.is_some() {
             self.watch_compression(process)?;
         }
-        if self.options.recoveries > 0 {
+        if self.options.recoveries > 0 || self.options.rot {
             self.watch_meta(process)?;
         }
         if self.options.snapshots {

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use cairn_proto::disk::DeviceBlock;
-use cairn_proto::ids::GroupId;
 use cairn_proto::planted::Planted;
 
 use super::*;
@@ -127,6 +126,7 @@ fn reads_fail_only_until_the_replaced_device_returns() -> Result<(), Violation> 
     while world.victim() != corrupting {
         world.options.seed += 1;
     }
+    world.pass(Duration::from_secs(1))?;
     world.kill(Process::Node(replaced), true);
     corrupt(&mut world, corrupting, group);
     world.pass(Duration::from_secs(120))?;

@@ -10,7 +10,8 @@ use cairn_meta::state::State;
 use cairn_meta::state::history::{Snapshot, SnapshotKind};
 use cairn_meta::state::model::Volume;
 use cairn_proto::ids::{
-    ClientId, ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, Layer, Revision, VolumeId,
+    ClientId, ClusterIncarnation, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Layer, Revision,
+    VolumeId,
 };
 use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::volume_report::VolumeReport;
@@ -133,6 +134,12 @@ impl Seen {
             .iter()
             .rfind(|(key, _)| key.0 == id)
             .map(|(_, (in_sync, _))| in_sync)
+    }
+
+    /// Whether any committed configuration of group `id` has had the device `uuid` in sync.
+    pub(in crate::sim) fn was_in_sync(&self, id: GroupId, uuid: DeviceUuid) -> bool {
+        let mut configurations = self.writers.iter().filter(|(key, _)| key.0 == id);
+        configurations.any(|(_, (in_sync, _))| in_sync.iter().any(|device| device.uuid == uuid))
     }
 
     /// Like [`last_in_sync`](Self::last_in_sync), for all groups.

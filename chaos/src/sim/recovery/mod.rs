@@ -66,6 +66,8 @@ pub(super) struct Recoveries {
     /// The signed announcements (cards) of the current metadata incarnation and of the previous one. The original
     /// incarnation has no card.
     cards: [Option<Rc<IncarnationCard>>; 2],
+    /// The newest state of each incarnation of the metadata that was lost.
+    pub(super) lost_states: Vec<State>,
     /// The processes that, after each start, call the servers from before the recovery until one of those responds that
     /// it was replaced.
     misled: BTreeSet<Process>,
@@ -82,6 +84,7 @@ impl Recoveries {
         Recoveries {
             rng: Rng::stream(options.seed, "recoveries"),
             cards: [None, None],
+            lost_states: Vec::new(),
             misled: BTreeSet::new(),
             backups: Vec::new(),
             source: State::default(),
@@ -332,6 +335,8 @@ impl World {
 
     fn lose_metadata(&mut self) -> Result<(), Violation> {
         let source = self.choose_source();
+        let newest = self.newest_state().cloned();
+        self.recoveries.lost_states.extend(newest);
         let metas = 0..self.options.metas;
         metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
         self.users.lose_metadata();

@@ -182,6 +182,10 @@ impl World {
         );
         let bytes = self.options.volumes[volume].bytes;
         if std::mem::replace(&mut self.sessions[index].told_bytes, bytes) < bytes {
+            // Only now does the holder attach to the groups that the growth has added.
+            if bytes > self.volumes[volume].created.volume.size_bytes {
+                self.attaches.push((id, self.schedule.now()));
+            }
             self.deliver(
                 Process::Client(client),
                 Input::Guest(ClientRequest::Grown(handle, bytes)),

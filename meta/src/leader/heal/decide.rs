@@ -447,6 +447,14 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 }
                 (awaited, None)
             }
+            // The next heartbeats show whether reads wait for this device.
+            MembershipChange::Remove(device) | MembershipChange::Replace(device)
+                if is_former_member(group, &device)
+                    && !standings.is_lost(&device)
+                    && view.is_damage_unknown(group, now) =>
+            {
+                continue;
+            }
             MembershipChange::Remove(lost) => (lost, None),
             MembershipChange::Replace(_) | MembershipChange::Move(_) if queue.in_progress >= REBUILDS_MAX.0 => continue,
             MembershipChange::Replace(lost) | MembershipChange::Move(lost) => {

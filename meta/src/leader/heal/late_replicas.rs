@@ -76,7 +76,7 @@ impl Observations {
                 .filter(|it| it.purpose == MovePurpose::Reinstatement)
                 && !group.in_sync.contains(&moving.to)
                 && self.late.len() < LATE_COPIES_MAX
-                && self.may_be_damaged(state, id, &moving.to, now)
+                && (self.is_damage_reported(state, id, &moving.to) || self.is_damage_unknown(group, now))
             {
                 self.late.insert((id, moving.to), true);
             }
@@ -94,8 +94,13 @@ impl Observations {
                 }
                 if self.served_for(device, now).is_none() || self.has_failing_path(state, id, device, now) {
                     self.late.insert((id, *device), true);
-                } else if is_complete && state.devices()[device].fullness() != Fullness::Full {
-                    // A full device could not finish the move back. Rule 74 keeps its data until it has room.
+                } else if state.is_draining(device) && self.fails_to_rejoin(id, device) {
+                    // The drain would never end. Rule 74 keeps the device's data.
+                    self.late.remove(&(id, *device));
+                } else if (is_complete || state.is_draining(device))
+                    && state.devices()[device].fullness() != Fullness::Full
+                {
+                    // A full device could not rejoin. Rule 74 keeps its data until it has room.
                     self.late.entry((id, *device)).or_insert(true);
                 }
             }
@@ -152,10 +157,12 @@ impl Observations {
         damaged.any(|node| Some(*node) != own) || is_cut_short
     }
 
-    /// Whether the volume of group `id` has reported damage, or this leader is too new to know.
-    fn may_be_damaged(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
-        let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
-        self.is_damage_reported(state, id, device) || members.any(|member| self.is_unknown(member, now))
+    /// Whether a member of `group` may have damage that it has had no chance to report, because its node or this leader
+    /// has just started.
+    pub(super) fn is_damage_unknown(&self, group: &Group, now: Time) -> bool {
+        let has_just_started = |member| self.awaiting_heartbeat.contains(member) && self.is_served(member, now);
+        let mut members = group.in_sync.iter();
+        members.any(|member| self.is_unknown(member, now) || has_just_started(member))
     }
 
     /// Whether each running member of the complete group `id` has sent a heartbeat since its last change. Only then has

@@ -481,3 +481,27 @@ fn old_replica_counts_as_reusable_while_a_member_that_is_still_in_sync_is_down()
     let kept = story.view.usage.kept_replicas(&story.fixture.0, FIRST);
     assert_eq!(Vec::from_iter(kept), [(device(3), 600 * GIB)]);
 }
+
+#[test]
+fn ejected_member_of_a_damaged_volume_is_not_replaced_because_of_a_drain() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    story.configure(&[1, 2], &[]);
+    let drain = DrainNode {
+        node: NodeId(3),
+        drain: true,
+        unresponsive: Vec::new(),
+    };
+    story.fixture.apply(drain).unwrap();
+    // A new leader hears of the damage only when node 1 sends its first heartbeat.
+    story.view.reset(story.now);
+    story.dies(1);
+    story.pass_with(None, 2);
+    story.alive.push(1);
+    damage(&mut story, true);
+    story.pass_with(None, 20);
+    assert_eq!(story.group().stale, [device(3)]);
+    damage(&mut story, false);
+    story.pass_with(None, 2);
+    assert_eq!(story.group().stale, [device(4)]);
+}

@@ -139,6 +139,23 @@ fn bit_flip_in_last_commit_never_loses_a_write_silently() {
     assert_eq!(silent_losses(Planted::Nothing), 0);
 }
 
+#[test]
+fn bit_flips_in_both_tag_and_payload_of_a_sector_never_lose_a_write_silently() {
+    let (device, blocks) = acknowledged();
+    for at in blocks {
+        for sector in (0..BLOCK_BYTES).step_by(SECTOR_BYTES) {
+            let mut device = device.clone();
+            for byte in [300, 504, 507] {
+                device.flip_bit(at, (sector + byte) * 8);
+            }
+            assert!(
+                admits_losses(&mut open(device, Planted::Nothing)),
+                "{at}, byte {sector}"
+            );
+        }
+    }
+}
+
 #[cfg(feature = "canary")]
 #[test]
 fn planted_bugs_that_lose_writes_silently_are_caught() {

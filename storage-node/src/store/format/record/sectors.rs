@@ -9,6 +9,10 @@ use cairn_proto::limits::SECTOR_BYTES;
 /// Number of bytes of a record that one sector holds.
 pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - 8;
 
+/// Number of flipped bits up to which a tag is still recognised, so that any three flips in a sector are told from a
+/// torn write. The old content of a torn sector has such a tag with a probability of 1 in 8 million.
+const TAG_FLIPS_MAX: u32 = 2;
+
 /// Identifies the position of a batch in the log of one device.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tag([u8; 4]);
@@ -52,7 +56,15 @@ impl Tag {
 
     /// Whether all sectors of `pages` were written with this tag, and one has changed since.
     pub(crate) fn is_corrupt(self, pages: &[u8]) -> bool {
-        self.matches(pages).min() == Some(1)
+        let has_similar_tag = |sector: &[u8]| {
+            let differing = sector[PAYLOAD_BYTES..]
+                .iter()
+                .zip(self.0)
+                .map(|(found, own)| found ^ own);
+            differing.map(u8::count_ones).sum::<u32>() <= TAG_FLIPS_MAX
+        };
+        let mut sectors = self.matches(pages).zip(pages.chunks_exact(SECTOR_BYTES));
+        sectors.all(|(parts, sector)| parts > 0 || has_similar_tag(sector)) && !self.is_on_all(pages)
     }
 
     /// Distributes the payload at the start of `pages` over its sectors, and adds their trailers.

@@ -62,10 +62,11 @@ impl ResponseTimes {
     }
 
     /// Returns true if this replica takes more than `factor` times as long for each response as `other` usually does.
-    /// Replicas that share a saturated link differ in their queues, but not in this.
-    pub(crate) fn delivers_slower_than(&self, other: &ResponseTimes, factor: u32) -> bool {
-        let usual_gap = other.gap.usual_max();
-        !usual_gap.is_zero() && Duration::from_nanos(self.gap.expected_ns()) > usual_gap.saturating_mul(factor)
+    /// Replicas that share a saturated link differ in their queues, but not in this. `silence` is the time for which a
+    /// read has waited without any response from this replica, which counts as a gap too.
+    pub(crate) fn delivers_slower_than(&self, silence: Duration, other: &ResponseTimes, factor: u32) -> bool {
+        let (gap, usual_gap) = (Duration::from_nanos(self.gap.expected_ns()), other.gap.usual_max());
+        !usual_gap.is_zero() && gap.max(silence) > usual_gap.saturating_mul(factor)
     }
 
     fn silence_max(&self) -> Duration {
@@ -153,6 +154,14 @@ mod tests {
         let mut times = ResponseTimes::default();
         (1..200).for_each(|response| times.record(Time::ZERO + ms(response * gap_ms), ms(latency_ms)));
         times
+    }
+
+    #[test]
+    fn replica_with_long_usual_gaps_is_outpaced_once_it_is_silent_for_ten_gaps_of_another() {
+        let (erratic, fast) = (steady(30, 30), steady(5, 5));
+        assert!(!erratic.is_stalled(ms(70), ms(70)));
+        let is_outpaced = |silence| erratic.delivers_slower_than(ms(silence), &fast, 10);
+        assert_eq!([40, 70].map(is_outpaced), [false, true]);
     }
 
     #[test]

@@ -39,7 +39,8 @@ impl Group {
         let mut have_all_stalled = true;
         for slot in queried.iter() {
             let has_stalled = self.has_stalled(cx, slot, waited, connections);
-            have_all_stalled &= has_stalled || waited >= STALL_MIN && self.is_outpaced(cx, slot, others, connections);
+            have_all_stalled &=
+                has_stalled || waited >= STALL_MIN && self.is_outpaced(cx, (slot, waited), others, connections);
             // A frozen member must come to look slower than members with long queues, whose estimates are high too.
             let unresponsive_for = match cx.members[self.member_at(slot)].reads.silent_since() {
                 Some(since) if has_stalled => cx.waited(since).max(waited),
@@ -67,8 +68,14 @@ impl Group {
     }
 
     /// Returns true if the member in `slot` still responds, but far more slowly than one of `others` would. Its queue
-    /// would otherwise drain at its own pace, for which a guest must not wait.
-    fn is_outpaced(&self, cx: &Context, slot: Slot, others: SlotMask, connections: &ConnectionTimes<'_>) -> bool {
+    /// would otherwise drain at its own pace, for which a guest must not wait. The late read has waited for `waited`.
+    fn is_outpaced(
+        &self,
+        cx: &Context,
+        (slot, waited): (Slot, Duration),
+        others: SlotMask,
+        connections: &ConnectionTimes<'_>,
+    ) -> bool {
         let member = |slot: Slot| &cx.members[self.member_at(slot)];
         let times = |slot: Slot| connections(member(slot).device).unwrap_or(member(slot).reads.response_times);
         // The times of a member that has frozen still look good.
@@ -76,8 +83,10 @@ impl Group {
             let silent_since = member(*other).reads.silent_since();
             silent_since.is_none_or(|since| cx.waited(since) < STALL_MIN)
         };
+        // A member that pauses again and again has made long gaps usual for itself, so only the others reveal a stall.
+        let silence = waited.min(cx.waited(times(slot).responded_at()));
         let mut responding = others.iter().filter(is_responding);
-        responding.any(|other| times(slot).delivers_slower_than(&times(other), cx.limits.slow_factor))
+        responding.any(|other| times(slot).delivers_slower_than(silence, &times(other), cx.limits.slow_factor))
     }
 
     /// Returns the members to which `read` could be hedged.

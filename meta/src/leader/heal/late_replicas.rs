@@ -17,7 +17,7 @@ use cairn_proto::time::Time;
 use super::decide::AvailabilityMap;
 use super::moves::{CopyCounts, begin, healthy_groups, usable};
 use super::observations::Observations;
-use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS};
+use crate::limits::{DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS};
 use crate::state::command::{Command, MoveMember};
 use crate::state::model::{Group, MovePurpose, State, Volume};
 use crate::state::nodes::space::Fullness;
@@ -143,18 +143,19 @@ impl Observations {
             || have_all_lost_writes(state, id)
     }
 
-    /// Whether a node has reported the group's volume as damaged, or has sent a list of damaged volumes that may be
-    /// truncated.
+    /// Whether the node of a device that group `id` lists has reported the volume as damaged, or has sent a list of
+    /// damaged volumes that may be truncated.
     ///
     /// Ignores damage in the leftover replica on `device` itself. That is no reason to keep the replica, and is never
     /// repaired there.
     pub(super) fn is_damage_reported(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
-        let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
-        let members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
-        let node_of = |device: &DeviceId| state.devices().get(device).map(|known| known.node);
-        let own = node_of(device).filter(|own| members.clone().all(|member| node_of(member) != Some(*own)));
-        let mut damaged = self.damage.get(&id.volume).into_iter().flatten();
-        damaged.any(|node| Some(*node) != own) || is_cut_short
+        state.groups().get(&id).is_some_and(|group| {
+            let others = group
+                .listed_devices()
+                .filter(|it| *it != device || group.in_sync.contains(it));
+            let mut nodes = others.filter_map(|it| Some(state.devices().get(it)?.node));
+            nodes.any(|node| self.has_damage_on(id.volume, node) || self.is_damage_list_full(node))
+        })
     }
 
     /// Whether a member of `group` may have damage that it has had no chance to report, because its node or this leader

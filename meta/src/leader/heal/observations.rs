@@ -342,8 +342,8 @@ impl Observations {
                 groups.any(|(_, group)| group.listed_devices().any(is_own))
             };
             // A full list stands for further volumes, which it could not name.
-            let may_name_more = volumes.len() >= DAMAGED_VOLUMES_MAX
-                && state.devices_of(node).any(|(id, _)| !state.groups_on(id).is_empty());
+            let may_name_more =
+                self.is_damage_list_full(node) && state.devices_of(node).any(|(id, _)| !state.groups_on(id).is_empty());
             if !may_name_more && !volumes.iter().all(has_replica) {
                 remaining.push((node, Vec::from_iter(volumes.iter().copied().filter(has_replica))));
             }
@@ -558,6 +558,13 @@ impl Observations {
     /// Whether `node` reports damaged blocks in `volume`.
     pub(crate) fn has_damage_on(&self, volume: VolumeId, node: NodeId) -> bool {
         self.damage.get(&volume).is_some_and(|nodes| nodes.contains(&node))
+    }
+
+    /// Whether `node` reports as many damaged volumes as a heartbeat can list, so that it may have more.
+    pub(super) fn is_damage_list_full(&self, node: NodeId) -> bool {
+        self.damaged
+            .get(&node)
+            .is_some_and(|it| it.len() >= DAMAGED_VOLUMES_MAX)
     }
 
     /// Iterates over the nodes that report damaged blocks, each with the affected volumes.

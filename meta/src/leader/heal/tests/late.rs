@@ -505,3 +505,12 @@ fn ejected_member_of_a_damaged_volume_is_not_replaced_because_of_a_drain() {
     story.pass_with(None, 2);
     assert_eq!(story.group().stale, [device(4)]);
 }
+
+#[test]
+fn damage_on_a_node_outside_the_group_does_not_undo_a_move() {
+    let mut story = with_completed_move();
+    story.view.record_damaged(NodeId(5), [FIRST.volume], &story.fixture.0);
+    story.pass_with(None, 5);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
+    assert!(drops(&mut story, 3));
+}

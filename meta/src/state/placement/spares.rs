@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
+use cairn_proto::ids::{DeviceId, Generation, GroupId, VolumeId};
 
 use super::{Obstacle, Obstacles, PlacementRule, Site, devices_from_random, load};
 use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT_SAMPLE};
@@ -527,6 +527,10 @@ pub(crate) fn is_apart(
 /// Returns an upper bound on the size of a replica whose size was not reported: it cannot exceed the used bytes of any
 /// in-sync device, nor the group's full size.
 fn bytes_at_most(state: &State, id: GroupId, group: &Group) -> u64 {
+    // No device has a replica of a volume that was never attached, so none ever reports its size.
+    if state.volumes[&id.volume].generation == Generation::NONE {
+        return 0;
+    }
     let devices = group.in_sync.iter().filter_map(|device| state.devices.get(device));
     let if_filled = state.volumes[&id.volume].group_bytes(id.index);
     devices.map(|device| device.used_bytes).fold(if_filled, u64::min)

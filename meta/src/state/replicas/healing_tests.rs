@@ -378,6 +378,7 @@ fn failed_spare_search_is_shared_by_groups_with_same_members() {
     (1..=3).for_each(|number| register(&mut fixture, number, 1 << 40, 100 * GIB));
     for number in 0..50 {
         fixture.apply(create(&format!("large{number}"), 20 * GIB)).unwrap();
+        fixture.apply(attach(&format!("large{number}"), 1, false)).unwrap();
     }
     fixture.apply(create("small", GIB)).unwrap();
     register(&mut fixture, 4, 10 * GIB, 0);

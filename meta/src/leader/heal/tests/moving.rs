@@ -380,12 +380,14 @@ fn stuck_moves_do_not_block_node_drain() {
 fn drain_needs_only_the_space_that_replicas_use() {
     for (used, free, is_possible) in [(10, 30, true), (10, 9, false), (40, 15, false), (40, 40, true)] {
         let mut story = Story::new();
+        story.attach(1, false);
         for number in 0..11 {
             let volume = CreateVolume {
                 unresponsive: vec![device(4), device(5)],
                 ..create(&format!("w{number}"), 10 * GIB)
             };
             story.fixture.apply(volume).unwrap();
+            story.fixture.apply(attach(&format!("w{number}"), 1, false)).unwrap();
         }
         let report = |number: u8| DeviceReport {
             id: device(number),
@@ -651,4 +653,21 @@ fn move_is_not_cancelled_while_the_group_waits_for_its_destination() {
         story.pass_with(None, 3);
         assert_eq!(story.group().moving.is_some(), !waits.is_empty());
     }
+}
+
+#[test]
+fn volume_that_was_never_attached_needs_no_room_to_be_drained() {
+    let mut story = Story::of(create("v", 16 * 1024 * GIB));
+    for number in 1..=NODES {
+        story.fixture.apply(Story::uses(number, 700 * GIB)).unwrap();
+    }
+    let drain = DrainNode {
+        node: NodeId(1),
+        drain: true,
+        unresponsive: Vec::new(),
+    };
+    story.fixture.apply(drain).unwrap();
+    story.pass(2);
+    let mut groups = story.fixture.0.groups().values();
+    assert!(groups.any(|group| group.moving.as_ref().is_some_and(|it| it.from == device(1))));
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::attachment::members::LatencyEstimate;
 use super::limits::{
-    HEDGE_CREDIT_BLOCKS_MAX, HEDGE_CREDIT_READS_MAX, READS_PER_DUPLICATE, RESPONSE_TIMES_IDLE_MAX, SATURATED_LATENCY,
-    STALL_GAP_FACTOR, STALL_MIN, STALL_RESPONSE_FACTOR,
+    HEDGE_CREDIT_BLOCKS_MAX, HEDGE_CREDIT_READS_MAX, HEDGE_REFILL_BLOCKS, HEDGE_REFILL_INTERVAL, READS_PER_DUPLICATE,
+    RESPONSE_TIMES_IDLE_MAX, SATURATED_LATENCY, STALL_GAP_FACTOR, STALL_MIN, STALL_RESPONSE_FACTOR,
 };
 use crate::ids::DeviceId;
 use crate::time::Time;
@@ -91,6 +91,8 @@ pub struct HedgeBudget {
     reads: u32,
     /// The same for their blocks.
     blocks: u32,
+    /// The time at which [`refill`](Self::refill) last added credit.
+    refilled_at: Time,
 }
 
 impl Default for HedgeBudget {
@@ -103,7 +105,18 @@ impl HedgeBudget {
     const FULL: HedgeBudget = HedgeBudget {
         reads: HEDGE_CREDIT_READS_MAX * READS_PER_DUPLICATE,
         blocks: HEDGE_CREDIT_BLOCKS_MAX * READS_PER_DUPLICATE,
+        refilled_at: Time::ZERO,
     };
+
+    /// Adds the credit for one small hedge, at most once in `HEDGE_REFILL_INTERVAL`. A guest that reads little would
+    /// otherwise take minutes to earn one.
+    pub fn refill(&mut self, now: Time) {
+        if now >= self.refilled_at + HEDGE_REFILL_INTERVAL {
+            self.refilled_at = now;
+            self.reads = self.reads.max(READS_PER_DUPLICATE);
+            self.blocks = self.blocks.max(HEDGE_REFILL_BLOCKS * READS_PER_DUPLICATE);
+        }
+    }
 
     /// Records that a read of `blocks` blocks has completed.
     pub fn record_read(&mut self, blocks: u32) {
@@ -167,7 +180,11 @@ mod tests {
     #[test]
     fn hedges_get_a_twentieth_of_the_reads_and_of_the_blocks() {
         let hedges = |read_blocks, hedge_blocks| {
-            let mut budget = HedgeBudget { reads: 0, blocks: 0 };
+            let mut budget = HedgeBudget {
+                reads: 0,
+                blocks: 0,
+                ..HedgeBudget::FULL
+            };
             let hedged = (0..1000).filter(|_| {
                 budget.record_read(read_blocks);
                 budget.try_hedge(hedge_blocks, ms(10), std::iter::empty())
@@ -175,6 +192,23 @@ mod tests {
             hedged.count()
         };
         assert_eq!([hedges(256, 256), hedges(256, 1), hedges(1, 10)], [50, 50, 5]);
+    }
+
+    #[test]
+    fn empty_budget_pays_for_one_small_hedge_each_second() {
+        let hedges = |blocks| {
+            let mut budget = HedgeBudget {
+                reads: 0,
+                blocks: 0,
+                ..HedgeBudget::FULL
+            };
+            let hedged = (1..=100).filter(|tenth| {
+                budget.refill(Time::ZERO + ms(tenth * 100));
+                budget.try_hedge(blocks, ms(10), std::iter::empty())
+            });
+            hedged.count()
+        };
+        assert_eq!([1, HEDGE_REFILL_BLOCKS + 1].map(hedges), [10, 0]);
     }
 
     #[test]

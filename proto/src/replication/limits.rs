@@ -193,6 +193,12 @@ pub(super) const HEDGE_CREDIT_BLOCKS_MAX: u32 = 2 * FRAME_BLOCKS_MAX;
 /// Maximum number of duplicate reads that can be saved up. Small ones cost a hard disk almost as much as large ones.
 pub(super) const HEDGE_CREDIT_READS_MAX: u32 = 4;
 
+/// Time after which an empty budget pays for one more small hedge (rule OL1).
+pub(super) const HEDGE_REFILL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum size of that hedge, in blocks.
+pub(super) const HEDGE_REFILL_BLOCKS: u32 = 16;
+
 /// Response time at which a replica counts as saturated. If all are, a hedge can't help (rule OL1). Longer times are
 /// not used to rank members, because they show the length of a queue and not the speed of a member (rule OL4).
 pub(super) const SATURATED_LATENCY: Duration = Duration::from_millis(200);

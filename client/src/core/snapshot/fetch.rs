@@ -286,6 +286,7 @@ impl Fetcher {
             let replicas = fetch.outstanding.iter().chain(candidates.iter().map(|(key, ..)| key));
             let times = replicas.filter_map(|key| Some(&self.peers.get(key)?.response_times));
             let waited = now.saturating_since(fetch.requested_at);
+            self.hedges.refill(now);
             if !self.hedges.try_hedge(fetch.response_blocks(), waited, times) {
                 return;
             }

@@ -110,6 +110,7 @@ impl Group {
         }
         let times_of = |slot: Slot| &cx.members[self.member_at(slot)].reads.response_times;
         let replicas = state.queried.or(others).iter().map(times_of);
+        cx.hedges.refill(cx.now);
         cx.hedges.try_hedge(state.response_blocks(), waited, replicas)
     }
 }

@@ -1002,3 +1002,20 @@ fn operator_can_end_a_wait_for_an_unreachable_device() {
     accept_shown_waits(&mut rig);
     assert!(report(&mut rig, &hypervisor, &wait));
 }
+
+#[test]
+fn wait_for_a_full_device_has_no_timeout_and_asks_for_space() {
+    let mut rig = with_volume();
+    let hypervisor = rig.add_principal("hypervisor", 100, Role::Hypervisor);
+    rig.apply_as(&hypervisor, attach("v", 1, false));
+    rig.disk(1).used_bytes = rig.disk(1).capacity_bytes;
+    let seconds = 2 * timeout_s(&rig);
+    assert!(!keep_waiting(
+        &mut rig,
+        &hypervisor,
+        &wait(WaitCause::DamagedBlocks),
+        seconds
+    ));
+    let shown = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
+    assert!(shown[0].remedy.contains("free up space"), "{shown:?}");
+}

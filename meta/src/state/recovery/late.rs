@@ -7,6 +7,7 @@ use cairn_proto::volume_report::VolumeReport;
 use super::ReportedConfig;
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventDetails};
+use crate::state::guests::Guests;
 use crate::state::model::{Group, Holder, State, Volume};
 
 impl State {
@@ -64,6 +65,7 @@ impl State {
         self.recovery.served_from.remove(&id);
         if let Some(reported) = &current {
             self.note_late_record(report, reported.clone());
+            self.note_late_guest(id, reported);
         }
         if let Some(shown) = &report.table {
             self.note_late_table(time_ms, id, &shown.table);
@@ -96,6 +98,24 @@ impl State {
         let age = report.descriptor.as_ref()?.order_key();
         let found = self.recovery.served_from.get(&report.volume);
         self.record_in(report).filter(|_| found.is_none_or(|it| *it <= age))
+    }
+
+    /// Adopts the guest of a late holder, if the devices still named the one from which it has taken the disk. That
+    /// guest could otherwise attach the volume again, and continue with a cache that predates the holder's writes (rule
+    /// D7). Does nothing if the disk has been granted or evicted since the recovery.
+    fn note_late_guest(&mut self, id: VolumeId, reported: &Volume) {
+        let turn = GuestTurn::after_recovery(self.incarnation);
+        let volume = self.volumes.get_mut(&id).expect("the volume is served");
+        let is_outdated = volume
+            .guests
+            .name()
+            .is_some_and(|name| reported.guests.name() != Some(name));
+        if volume.guests.turn == turn && is_outdated {
+            volume.guests = Guests {
+                turn,
+                ..reported.guests.clone()
+            };
+        }
     }
 
     /// Adopts the volume size and encryption key of a late holder: they may not have reached any device yet, but its VM

@@ -51,7 +51,11 @@ impl Group {
     fn member_of_stripe(&self, candidates: SlotMask, range: BlockRange) -> Option<Slot> {
         let stripe = (range.chunk().0 + range.start() / STRIPE_BLOCKS) as usize;
         let slots = self.replicas.len();
-        candidates.iter().min_by_key(|slot| (slot.index() + stripe) % slots)
+        let own = candidates
+            .iter()
+            .find(|slot| (slot.index() + stripe).is_multiple_of(slots));
+        // The others share the stripes of a missing member. Its neighbour alone would get twice their load.
+        own.or_else(|| candidates.iter().nth((stripe / slots).checked_rem(candidates.len())?))
     }
 
     /// Chooses among members that are all saturated, by the blocks that each is reading for this holder (rule OL4).

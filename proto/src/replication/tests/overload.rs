@@ -114,6 +114,14 @@ fn frozen_member_gets_no_new_reads_and_causes_no_hedges_during_an_overload() {
 }
 
 #[test]
+fn stripes_of_a_missing_member_are_shared_by_the_others() {
+    let mut world = settled();
+    world.disconnect(0, 0);
+    (0..30).for_each(|stripe| world.read(0, range(stripe * STRIPE, STRIPE)));
+    assert_eq!(reads_sent(&world), [0, 15, 15]);
+}
+
+#[test]
 fn saturated_members_take_turns_with_small_reads() {
     let members_asked = |planted| {
         let mut world = attached(ReplicationLimits { planted, ..usual() });

@@ -9,7 +9,8 @@ use crate::sim::actors::meta::Order;
 use crate::sim::swarm::Feature;
 use crate::sim::world::World;
 
-/// The duration of each lock in milliseconds. It is longer than any seed, even with clock jumps, so no lock expires.
+/// The duration of each lock in milliseconds. It is longer than any seed, even with clock jumps. Only a seed whose
+/// true time skips days lets a lock expire.
 const LOCK_MS: u64 = 24 * 3600 * 1000;
 
 impl World {
@@ -31,24 +32,29 @@ impl World {
     /// hold. A metadata recovery may lose a lock that had not reached the devices, so the records are cleared after
     /// each recovery.
     pub(super) fn check_locks(&mut self, state: &State) -> Result<(), Violation> {
+        let now_ms = self.true_ms();
         self.users
             .locks
-            .retain(|_, (incarnation, _)| *incarnation == state.incarnation());
+            .retain(|_, (incarnation, _, until_ms)| *incarnation == state.incarnation() && now_ms < *until_ms);
         for (at, taken) in self.users.taken.iter().enumerate() {
             if self.users.unlocked.contains(&(taken.volume, taken.layer)) {
                 continue;
             }
-            let is_locked = taken.record(state).is_some_and(|snapshot| snapshot.lock.is_some());
+            let lock = taken.record(state).and_then(|snapshot| snapshot.lock);
+            let is_locked = lock.is_some();
             let volume = state.volumes().get(&taken.volume);
             let replicas = volume.map_or(0, |it| it.target_redundancy().replicas);
-            let Some((_, least)) = self.users.locks.get(&at) else {
-                if is_locked {
+            let Some((_, least, _)) = self.users.locks.get(&at) else {
+                if let Some(lock) = lock {
+                    // The lock clock ignores skips, but a recovery restores a lock from its deadline in true time.
+                    let may_expire = self.options.calendar && self.options.recoveries > 0;
+                    let until_ms = if may_expire { lock.until_ms } else { u64::MAX };
                     // An unfinished increase of the replicas may still be cancelled, so the lock guarantees only the
                     // former number.
                     let former = volume.and_then(|it| Some(it.replica_change?.former.replicas));
                     self.users
                         .locks
-                        .insert(at, (state.incarnation(), former.unwrap_or(replicas)));
+                        .insert(at, (state.incarnation(), former.unwrap_or(replicas), until_ms));
                     *self.users.counts.entry("locked").or_default() += 1;
                 }
                 continue;

@@ -119,7 +119,8 @@ pub(super) struct Users {
     flattening: BTreeSet<VolumeId>,
     /// The locked snapshots, as indexes of `taken`. Each has the metadata incarnation and its volume's number of
     /// replicas at the time of the lock.
-    locks: BTreeMap<usize, (ClusterIncarnation, u8)>,
+    /// The last field is the Unix time in milliseconds at which the lock expires.
+    locks: BTreeMap<usize, (ClusterIncarnation, u8, u64)>,
     /// The snapshots that the operator has asked to unlock with the cluster key.
     pub(super) unlocked: BTreeSet<(VolumeId, Layer)>,
     /// The snapshots that users have asked to delete.

@@ -255,8 +255,9 @@ impl World {
     }
 
     /// Whether everything has healed, the faulty disk is flagged as having lost writes, and a group can regain its
-    /// quorum only with a new replica on that node. The leader places none on a flagged disk, so the operator follows
-    /// the guide's advice for `device-lost-writes`: "When all other devices are up, replace the disk".
+    /// quorum, or a volume its size, only with a new replica on that node. The leader places none on a flagged disk, so
+    /// the operator follows the guide's advice for `device-lost-writes`: "When all other devices are up, replace the
+    /// disk".
     fn is_bad_disk_needed_as_spare(&self) -> bool {
         let victim = self.victim();
         let device = self.setup.device(victim);
@@ -273,7 +274,13 @@ impl World {
                 && self.places(state, &left) < needed(id)
                 && self.places(state, &with_victim) >= needed(id)
         };
-        state.groups().iter().any(|(id, group)| lacks_spare(id, group)) && self.is_bad_disk_dispensable(state)
+        // A growth that a recovery has lost needs a place for each replica of its new groups.
+        let blocks_growth = self
+            .lost_growths()
+            .iter()
+            .any(|(id, _)| self.places(state, &[]) < usize::from(state.volumes()[id].replicas));
+        (blocks_growth || state.groups().iter().any(|(id, group)| lacks_spare(id, group)))
+            && self.is_bad_disk_dispensable(state)
     }
 
     /// Counts this look if the store has failed to read its metadata since the last one, while a group waits for the

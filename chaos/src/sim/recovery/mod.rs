@@ -537,7 +537,7 @@ impl World {
             .try_for_each(|(id, bytes)| self.grow_to(id, bytes))
     }
 
-    fn lost_growths(&self) -> Vec<(VolumeId, u64)> {
+    pub(super) fn lost_growths(&self) -> Vec<(VolumeId, u64)> {
         let known = self.volumes.iter().zip(&self.options.volumes);
         known
             .map(|(volume, options)| (volume.created.id, options.bytes))

@@ -403,7 +403,10 @@ impl World {
         };
         let volume = &self.volumes[session.volume].created.volume;
         let needed = volume.quorums().in_sync_min();
-        let words = if own < needed {
+        // A member may have responded just before it lost its disk, which its holder can't know.
+        let members = self.recoveries.seen.last_in_sync(id).into_iter().flatten();
+        let gone = members.filter(|it| self.setup.node_of(it).is_none()).count();
+        let words = if own + gone < needed {
             format!("only {own} devices have epoch {epoch} and the size for this: {op}")
         } else if index.0 >= volume.layout.stripes() && older() + replaced() < needed {
             format!("too few devices of older groups know of group {index}: {op}")

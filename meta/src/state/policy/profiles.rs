@@ -303,9 +303,14 @@ impl State {
         let mut domains: BTreeMap<Option<Medium>, BTreeSet<_>> = BTreeMap::new();
         for (id, device) in self.devices.iter().filter(|(_, device)| device.is_in_use()) {
             if let Some(site) = obstacles.count(rule.admit(self, id, device)) {
-                let domains = domains.entry(device.medium()).or_default();
-                domains.insert(site.domain(profile.spread));
-                most = most.max(domains.len());
+                let domain = site.domain(profile.spread);
+                domains.entry(device.medium()).or_default().insert(domain);
+                // A device that has just registered has not reported its medium yet, so it may have any.
+                let unknown = domains.get(&None).cloned().unwrap_or_default();
+                most = domains
+                    .values()
+                    .map(|it| it.union(&unknown).count())
+                    .fold(most, usize::max);
             }
             if most >= replicas.into() {
                 return Ok(());

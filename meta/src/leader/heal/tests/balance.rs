@@ -313,6 +313,26 @@ fn ejected_replica_on_full_device_is_rebuilt_once_a_target_exists() {
 }
 
 #[test]
+fn profile_counts_devices_that_have_not_reported_their_medium_yet() {
+    let mut story = Story::filled(&[""; 3], 8);
+    (1..=2).for_each(|number| story.set(number, 100, Some(Medium::Ssd)));
+    let profile = SetProfile {
+        name: "p".into(),
+        profile: Some(Profile {
+            medium: None,
+            labels: Default::default(),
+            replicas: 3,
+            write_quorum: 2,
+            spread: Spread::Host,
+            qos: Default::default(),
+            on_full: Default::default(),
+            compresses: true,
+        }),
+    };
+    story.fixture.apply(profile).unwrap();
+}
+
+#[test]
 fn volume_stays_on_hdd_or_ssd_until_its_profile_selects_another_medium() {
     let mut story = Story::filled(&[""; 3], 8);
     (0..3).for_each(|_| story.add(""));

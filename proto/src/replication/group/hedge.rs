@@ -34,8 +34,12 @@ impl Group {
         if state.result.is_some() {
             return;
         }
-        let (queried, waited) = (state.queried, cx.waited(state.sent_at));
+        let (queried, waited, late_at) = (state.queried, cx.waited(state.sent_at), state.late_at);
         let others = self.hedge_targets(cx, read);
+        let is_outpaced = |slot: Slot| self.is_outpaced(cx, (slot, waited), others, connections);
+        if cx.now < late_at && !queried.iter().all(is_outpaced) {
+            return self.postpone_hedge(read, next_recheck(cx.now).min(late_at));
+        }
         let mut have_all_stalled = true;
         for slot in queried.iter() {
             let has_stalled = self.has_stalled(cx, slot, waited, connections);
@@ -53,10 +57,11 @@ impl Group {
         if have_all_stalled || cx.has_bug(Planted::HedgesUnlimited) || self.try_spend_budget(cx, read, waited, others) {
             return self.send_read(cx, read);
         }
-        // Postponed reads become due at the same instants, so that one scan of the group's reads serves them all.
-        let interval = HEDGE_RECHECK_INTERVAL.as_nanos() as u64;
-        let recheck_at = Time::from_nanos((cx.now.as_nanos() / interval + 1) * interval);
-        self.io.reads.get_mut(&read).expect("it was there").hedge_at = Some(recheck_at);
+        self.postpone_hedge(read, next_recheck(cx.now));
+    }
+
+    fn postpone_hedge(&mut self, read: u64, until: Time) {
+        self.io.reads.get_mut(&read).expect("the caller has it").hedge_at = Some(until);
     }
 
     /// Returns true if load does not explain why the member in `slot` has left a read unanswered for `waited`. The
@@ -113,4 +118,11 @@ impl Group {
         cx.hedges.refill(cx.now);
         cx.hedges.try_hedge(state.response_blocks(), waited, replicas)
     }
+}
+
+/// Returns the next time at which postponed hedges are considered. They become due at the same instants, so that one
+/// scan of a group's reads serves them all.
+fn next_recheck(now: Time) -> Time {
+    let interval = HEDGE_RECHECK_INTERVAL.as_nanos() as u64;
+    Time::from_nanos((now.as_nanos() / interval + 1) * interval)
 }

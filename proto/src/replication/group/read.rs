@@ -22,7 +22,7 @@ use crate::planted::Planted;
 use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::BLOCKED_READ_TIMEOUT;
+use crate::replication::limits::{BLOCKED_READ_TIMEOUT, STALL_MIN};
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -44,6 +44,8 @@ pub(super) struct ReadState {
     /// Number of responses with a wrong checksum on blocks that the member reported as good (rule 39).
     checksum_errors: u8,
     pub(super) sent_at: Time,
+    /// Time from which the last request has taken longer than its member usually does.
+    pub(super) late_at: Time,
     pub(super) hedge_at: Option<Time>,
     /// The verified blocks collected so far, one entry per block of the range. Set once a member's response has
     /// provided only some of them.
@@ -81,6 +83,7 @@ impl ReadState {
             checksum_errors: 0,
             submitted_at: now,
             sent_at: now,
+            late_at: now,
             hedge_at: None,
             good: None,
             lost: Vec::new(),
@@ -342,10 +345,7 @@ impl Group {
             message,
             GroupQuery::Read { read, ticket },
         );
-        let hedge_after = {
-            let member = &cx.members[self.replicas[slot].member];
-            member.latency.hedge_after(&cx.limits)
-        };
+        let usual = cx.members[self.replicas[slot].member].latency.hedge_after(&cx.limits);
         let is_lost = self.lost.touches(range);
         let state = self.io.reads.get_mut(&read).expect("it was there");
         state.queried.insert(slot);
@@ -353,7 +353,14 @@ impl Group {
         // Use the longest hedge delay for lists and previously unreadable blocks: both may take longer than the reads
         // on which the latency estimate is based.
         let takes_long = state.status.is_some() || is_lost;
-        let hedge_after = if takes_long { cx.limits.hedge_max } else { hedge_after };
+        state.late_at = cx.now + if takes_long { cx.limits.hedge_max } else { usual };
+        // A member that pauses again and again has made long delays usual for itself. Only a comparison with the other
+        // members shows that it has stalled, so that comparison must not wait until the read is late (rule OL1).
+        let hedge_after = if takes_long {
+            cx.limits.hedge_max
+        } else {
+            usual.min(STALL_MIN)
+        };
         state.hedge_at = Some(cx.now + hedge_after);
         cx.timers.set_if_earlier(Timer::Hedge(self.index), cx.now + hedge_after);
     }

@@ -103,6 +103,29 @@ fn reads_leave_the_queue_of_a_member_that_has_become_slow_within_100_ms() {
 }
 
 #[test]
+fn read_leaves_an_erratic_member_within_100_ms_although_long_delays_are_usual_for_it() {
+    const FAST: Duration = Duration::from_micros(100);
+    let mut world = settled();
+    read_stripes(&mut world, 20, FAST);
+    let mut reads_of_paused_member = 0;
+    // The member pauses for longer each time, after varying numbers of quick responses.
+    for round in 0..40 {
+        let began = world.now;
+        world.frozen = Some(0);
+        world.read(0, range(0, STRIPE));
+        reads_of_paused_member += reads_sent(&world)[0];
+        world.run_until("read", |world| world.is_idle(0));
+        let took = world.now.saturating_since(began);
+        assert!(took < Duration::from_millis(100), "round {round}: {took:?}");
+        wait(&mut world, Duration::from_millis(20 * round));
+        world.frozen = None;
+        while world.deliver_any() {}
+        read_stripes(&mut world, 10 * round as usize, FAST);
+    }
+    assert!(reads_of_paused_member > 5, "{reads_of_paused_member}");
+}
+
+#[test]
 fn frozen_member_gets_no_new_reads_and_causes_no_hedges_during_an_overload() {
     let mut world = settled();
     read_stripes(&mut world, 2, STEP);

@@ -68,6 +68,8 @@ planted! {
     /// Planted bug: a holder has dead spans closed, or an origin ended, before meta has stored the commits that this
     /// relies on (rule FD16).
     AmendedBeforeCommitsStored = ("amended-before-commits-stored", "coordinator"),
+    /// Planted bug: a lost block is read from a device that is not in sync, whichever version it has (rule FD18).
+    FallbackIgnoresVersion = ("fallback-ignores-version", "coordinator"),
     /// Planted bug: each late read is hedged, however slow the other replicas are (rule OL1).
     HedgesUnlimited = ("hedges-unlimited", "coordinator"),
     /// Planted bug: a read for a copy or of a snapshot times out although its source still delivers data (rule OL2).

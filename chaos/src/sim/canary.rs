@@ -84,6 +84,7 @@ const HIDDEN: &[Planted] = &[
     Planted::LateRepairIgnored,
     Planted::JoinerToldStable,
     Planted::NewerReplicaOverwritten,
+    Planted::FallbackIgnoresVersion,
     Planted::ProbeIgnoresDoubt,
     Planted::WatermarkGapIgnored,
     Planted::ForgottenWritesIgnored,

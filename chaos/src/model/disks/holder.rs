@@ -314,10 +314,22 @@ impl World {
         if !base.is_damaged {
             return steps.extend(good.iter().map(Step::Read));
         }
-        // The block is lost, so a read waits or fails (rule FD7). The exception is a joining member with a better copy,
-        // which is first admitted and then read.
+        // The block is lost. A joining member may supply the same version (rule FD18).
+        let awaited = ALL.minus(holder.joined).filter(|device| self.disk(device).has_replica);
+        if awaited.is_empty() && self.blocks(holder.joined).all(|block| block.version <= base.version) {
+            let is_match = |block: Block| block.version == base.version || !self.obeys(Rule::FallbackVersion);
+            let has_copy = |device| !self.disk(device).block.is_damaged && is_match(self.disk(device).block);
+            steps.extend(
+                holder
+                    .joined
+                    .minus(self.in_sync)
+                    .filter(has_copy)
+                    .iter()
+                    .map(Step::Read),
+            );
+        }
+        // Otherwise a read waits or fails (rule FD7), unless a joining member has a better copy and will be admitted.
         if !self.blocks(holder.joined).any(|block| block.supersedes(base)) {
-            let awaited = ALL.minus(holder.joined).filter(|device| self.disk(device).has_replica);
             let waits = !awaited.is_empty() && !self.has_ended(Cause::DamagedBlocks) && self.obeys(Rule::AwaitCopy);
             steps.push(if waits {
                 self.end_of(Cause::DamagedBlocks)

@@ -64,4 +64,5 @@ rules! {
     ReadAwaitsProof = "FD14-read", BEHIND_WATERMARK, "an early read overtakes the proof that a member has lost commits";
     StopForgetful = "FD15", FORGOTTEN_WRITE, "a holder continues although it has forgotten its own writes";
     ForgottenWatermark = "FD15-watermark", FORGOTTEN_WRITE, "a holder checks only a member's newest version";
+    FallbackVersion = "FD18", CORRUPTION, "a lost block is read from a joining member with another version";
 }

@@ -380,6 +380,8 @@ impl Group {
                 return;
             };
             self.check_unused(slot);
+            // A former member gets only fallback reads, which time out by themselves.
+            cx.requests.forget_member(self.index, slot);
             let former = std::mem::replace(&mut self.replicas[slot], replica).member;
             cx.members[former].groups.retain(|part| *part != (self.index, slot));
             slot

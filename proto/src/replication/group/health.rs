@@ -339,6 +339,7 @@ impl Group {
             GroupQuery::Read { .. }
                 | GroupQuery::TrialRead { .. }
                 | GroupQuery::EarlyRead { .. }
+                | GroupQuery::FallbackRead { .. }
                 | GroupQuery::Write { .. }
                 | GroupQuery::UndoRead { .. }
         ) {

@@ -12,6 +12,7 @@
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which members may be read, and when no replica can be read (`read_out_of_members`); `selection`: which
 //!   one is read; `confirm`: whether the result may be returned; `blank`: whether zeroes must be written
+//! - `fallback`: reading a lost block from a device that is not in sync
 //! - `policy`: the effects of another number of replicas or write quorum
 //! - `inform`: which members count towards quorums
 //! - `copy`: which blocks are copied to a member, and from which source
@@ -27,6 +28,7 @@ mod copy;
 mod dirty;
 mod doubts;
 mod early;
+mod fallback;
 mod flatten;
 mod health;
 mod hedge;
@@ -57,6 +59,7 @@ use std::ops::Range;
 use self::change::Change;
 pub(crate) use self::change::Step;
 use self::dirty::DirtyMap;
+use self::fallback::FallbackResponse;
 use self::flatten::Flatten;
 use self::lost::LostBlocks;
 pub(crate) use self::mask::{Slot, SlotMask};

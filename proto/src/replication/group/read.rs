@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::blank::BlankCheck;
 use super::change::Step;
 use super::copy::damage::{birth_view, blocks_of};
+use super::fallback::Fallback;
 use super::write::block_of;
 use super::{Group, GroupQuery, LostBlocks, Slot, SlotMask};
 use crate::block::{BlockState, Content, Cursor};
@@ -64,6 +65,7 @@ pub(super) struct ReadState {
     lost: Vec<(Layer, BlockRange)>,
     /// True if the read has found damage, and no member is left to try.
     is_blocked_by_damage: bool,
+    pub(super) fallback: Fallback,
     /// True for an [`Operation::ReadAhead`].
     pub(super) is_ahead: bool,
     /// Set if this read checks whether the blocks are blank (absent or zero).
@@ -91,6 +93,7 @@ impl ReadState {
             status: None,
             above: None,
             is_blocked_by_damage: false,
+            fallback: Fallback::NotTried,
             is_ahead: false,
             blank: None,
             result: None,
@@ -366,8 +369,8 @@ impl Group {
     }
 
     /// Handles a read that has no member left to try. It fails if all members have a damaged block, or if a block is
-    /// known to be lost (unreadable on every replica). It waits instead for a device that may have the block (rule FD7),
-    /// or for a member that has only briefly been unreachable.
+    /// known to be lost (unreadable on every replica). It first tries the devices that are not in sync (rule FD18). It
+    /// waits for a device that may have the block (rule FD7), or for a member that has only briefly been unreachable.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
         // An unreachable member may be able to read a lost block by now, because read errors can be transient.
@@ -392,6 +395,11 @@ impl Group {
         }
         let is_lost = state.is_lost(cx, &self.lost);
         let is_unreadable = is_lost || all.minus(state.damaged).is_empty() && state.queried.is_empty();
+        if is_unreadable && state.status.is_none() && self.advance_fallback(cx, read) {
+            self.io.reads_wait = true;
+            return self.arm_retry(cx);
+        }
+        let state = self.io.reads.get_mut(&read).expect("it was there");
         state.is_blocked_by_damage = is_unreadable || !state.damaged.is_empty() && state.queried.is_empty();
         if is_lost && !away.minus(state.damaged).is_empty() || is_unreadable && !may_come.is_empty() {
             coverage::hit_if(!may_come.is_empty(), Mark::DamagedReadWaits);

@@ -1,6 +1,6 @@
 //! The kinds of requests that a group sends to its members, and the routing of their responses and failures.
 
-use super::{Group, ReadFailure, Slot, SlotMask};
+use super::{FallbackResponse, Group, ReadFailure, Slot, SlotMask};
 use crate::frame::Class;
 use crate::message::{Failed, FailureKind, Message};
 use crate::replication::api::{OpError, RequestId};
@@ -26,6 +26,8 @@ pub(crate) enum GroupQuery {
     TrialRead { ticket: ReadTicket },
     /// Serve a guest's read before the replica comparison has finished.
     EarlyRead { read: u64 },
+    /// Serve a guest's read of a lost block, on a device that need not be in sync (rule FD18).
+    FallbackRead { read: u64, attempt: u64 },
     /// Repeat a guest's read that the member has rejected as unreadable, to find out whether the fault lasts.
     Recheck,
     /// List block versions, for the comparison of all the group's replicas.
@@ -111,6 +113,9 @@ impl Group {
             (GroupQuery::EarlyRead { read }, Message::ReadAnswer(response)) => {
                 self.handle_early_response(cx, read, slot, Some(response))
             }
+            (GroupQuery::FallbackRead { read, attempt }, Message::ReadAnswer(response)) => {
+                self.handle_fallback_response(cx, (read, attempt), slot, Some(FallbackResponse::Blocks(response)))
+            }
             (GroupQuery::Recheck, Message::ReadAnswer(_)) => self.replicas[slot].health.rejected_read = None,
             (GroupQuery::UndoRead { seq }, Message::ReadAnswer(response)) => {
                 self.undo_read(cx, seq, slot, Some(response))
@@ -157,6 +162,9 @@ impl Group {
                     self.record_refusal(cx, slot, query);
                 }
                 self.request_lost(cx, slot, query, ReadFailure::RetryLater);
+            }
+            (FailureKind::NoReplica, GroupQuery::FallbackRead { read, attempt }) => {
+                self.handle_fallback_response(cx, (read, attempt), slot, Some(FallbackResponse::NoReplica));
             }
             (FailureKind::OtherTable, _) => {
                 self.record_refusal(cx, slot, query);
@@ -219,6 +227,9 @@ impl Group {
             }
             GroupQuery::TrialRead { ticket } => cx.members[m].end_trial_read(ticket, None),
             GroupQuery::EarlyRead { read } => self.handle_early_response(cx, read, slot, None),
+            GroupQuery::FallbackRead { read, attempt } => {
+                self.handle_fallback_response(cx, (read, attempt), slot, None)
+            }
             // The next health check repeats it.
             GroupQuery::Recheck => {}
             GroupQuery::Reconcile { id } => {

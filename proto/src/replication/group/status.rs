@@ -109,7 +109,7 @@ impl Group {
             );
             assert!(
                 replica.role != Role::Out || (!replica.joined && replica.lag_ops == 0 && replica.jobs.is_empty()),
-                "a device that is no member is asked for nothing"
+                "a device that is no member gets no writes or copies"
             );
         }
     }

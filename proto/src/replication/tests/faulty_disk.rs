@@ -676,6 +676,70 @@ fn read_of_a_damaged_block_fails_once_the_wait_for_a_good_copy_is_aborted() {
     assert_eq!(world.results.get("damaged"), Some(&2));
 }
 
+/// Brings b back with a full disk, so that it can't catch up with the block that it has missed meanwhile.
+fn come_back_full(world: &mut World) {
+    write(world, 0, 9, 1);
+    world.devices[B].full = true;
+    come_back(world, 0, B);
+}
+
+#[test]
+fn lost_block_is_read_from_a_former_member_that_is_too_full_to_rejoin() {
+    let mut world = good_copy_reboots(Planted::Nothing);
+    come_back_full(&mut world);
+    // The first read comes before b joins, and the second one while b is being filled.
+    for _ in 0..2 {
+        world.read(0, range(0, 8));
+        world.run_until("read", |world| world.is_idle(0));
+        run_for(&mut world, usual().rejoin_max * 2);
+    }
+    assert!(!is_in_sync(&world, B));
+    assert!(!world.results.contains_key("damaged"));
+    assert_eq!(world.wait(0), None);
+    world.history.check().unwrap();
+
+    world.devices[B].full = false;
+    check_healed(&mut world, 0);
+    assert!(value(&world, A).is_some());
+}
+
+#[test]
+fn lost_block_is_read_from_a_former_member_that_returns_after_the_wait_has_ended() {
+    let mut world = good_copy_reboots(Planted::Nothing);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    world.end_wait(0);
+    world.run_until("the read has failed", |world| world.is_idle(0));
+    come_back_full(&mut world);
+    run_for(&mut world, usual().health_interval);
+    assert!(read_ends(&mut world, 0, BLOCK));
+    assert_eq!(world.results.get("damaged"), Some(&1));
+    world.history.check().unwrap();
+}
+
+/// c is ejected and full. It has an older version of a block that is then damaged on a and b.
+fn former_member_has_older_version(planted: Planted) -> World {
+    let mut world = written(planted);
+    world.may_be_lost = true;
+    eject(&mut world, C);
+    write(&mut world, 0, BLOCK, 1);
+    write(&mut world, 0, 9, 1);
+    [A, B].into_iter().for_each(|d| world.rot(d, BLOCK));
+    world.devices[C].full = true;
+    come_back(&mut world, 0, C);
+    world
+}
+
+#[test]
+fn older_version_of_a_lost_block_is_not_read_from_a_former_member() {
+    let mut world = former_member_has_older_version(Planted::Nothing);
+    read_ends(&mut world, 0, BLOCK);
+    assert!(!world.results.contains_key("read"), "{:?}", world.results);
+
+    let mut world = former_member_has_older_version(Planted::FallbackIgnoresVersion);
+    read_ends(&mut world, 0, BLOCK);
+    assert_eq!(world.history.check().is_err(), BUILT_IN);
+}
+
 /// Returns a world in which a is the only member, and has the blocks 0 to 7.
 fn single_replica() -> World {
     single_replica_with(false)

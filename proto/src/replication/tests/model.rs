@@ -249,7 +249,7 @@ impl Device {
             Message::Write(write) => self.table.view_of_version(write.version) == Some(write.layer),
             Message::Copy(copy) => copy.table == number,
             Message::CopyHole(hole) => hole.table == number,
-            Message::Read(read) => has(read.blocks, read.layer),
+            Message::Read(read) => read.layer == Layer::HEAD || has(read.blocks, read.layer),
             Message::Collect(list) => has(list.blocks, list.from.layer),
             _ => true,
         }
@@ -330,7 +330,12 @@ impl Device {
                 Ok(durable(self.commit))
             }
             Message::Read(_) if self.rejects_reads => Err(FailureKind::Unreadable),
-            Message::Read(read) => Ok(self.read(read)),
+            Message::Read(read) if read.layer != Layer::HEAD => Ok(self.read(read)),
+            Message::Read(read) if !self.groups.contains(&read.group) => Err(FailureKind::NoReplica),
+            Message::Read(read) => Ok(self.read(&Read {
+                layer: self.table.head(),
+                ..read.clone()
+            })),
             Message::Collect(collect) => Ok(self.collect(collect)),
             _ => unreachable!("handled before"),
         }

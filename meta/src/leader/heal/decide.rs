@@ -28,7 +28,7 @@ use crate::state::command::AddReplica;
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, MovePurpose, State, Volume};
 use crate::state::nodes::space::Fullness;
-use crate::state::placement::SpareSelector;
+use crate::state::placement::{SpareSelector, is_crowded_out, shares_domain};
 
 /// Operator-configurable settings for healing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -229,19 +229,27 @@ fn needed_change(
     // During a move the group has one extra replica.
     let replicas = usize::from(volume.desired_replicas()) + usize::from(group.moving.is_some());
     let others = group.joining.iter().chain(&group.stale);
-    // Draining and full devices count as lost, because filling them is pointless. So does an absent placeholder, which
-    // has no data worth waiting for.
-    let is_lost = |device: &DeviceId| {
-        standings.is_lost(device)
-            || standings.is_unreachable(id, device)
-            || standings.unable_to_rejoin.contains(&(id, *device))
-            || ((state.is_draining(device) || is_full(state, standings, device))
-                && !standings.may_repair.contains(&(id, *device)))
-            || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
-            || state.is_barred_by_late_writes(id, device)
-            || (group.is_placeholder(device) && standings.of(device) == Availability::Down)
-            || is_unadmitted_target(state, id, group, device)
+    let is_replaced = |device: &&DeviceId| {
+        is_crowded_out(state, id, device, &group.in_sync)
+            && !standings.is_unreachable(id, device)
+            && !standings.may_repair.contains(&(id, **device))
     };
+    // Once such a device is no longer listed, it can be chosen as a spare for the member that has taken its place.
+    if let Some(replaced) = group.stale.iter().find(is_replaced) {
+        return Some(MembershipChange::Remove(*replaced));
+    }
+    // Two lost devices in one failure domain would each rule out the spares of the other.
+    let is_duplicate = |device: &&DeviceId| {
+        group.in_sync.len() + others.clone().count() > replicas
+            && standings.is_lost(device)
+            && !group.rescue.contains(device)
+            && group.moving.is_none()
+            && shares_domain(state, id, device, &group.stale)
+    };
+    if let Some(duplicate) = group.stale.iter().find(is_duplicate) {
+        return Some(MembershipChange::Remove(*duplicate));
+    }
+    let is_lost = |device: &DeviceId| is_useless(state, (id, group), standings, device);
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
     let can_go = |device: &&DeviceId| !group.rescue.contains(device);
@@ -271,6 +279,23 @@ fn needed_change(
         true => Some(MembershipChange::Remove(lost)),
         false => Some(MembershipChange::Replace(lost)),
     }
+}
+
+/// Whether the joining or stale `device` is not expected to become an in-sync member of group `id`.
+///
+/// That includes draining and full devices, because filling them is pointless, and an absent placeholder, which has no
+/// data worth waiting for.
+fn is_useless(state: &State, (id, group): (GroupId, &Group), standings: &AvailabilityMap, device: &DeviceId) -> bool {
+    standings.is_lost(device)
+        || standings.is_unreachable(id, device)
+        || standings.unable_to_rejoin.contains(&(id, *device))
+        || is_full(state, standings, device)
+        || (state.is_draining(device) && !standings.may_repair.contains(&(id, *device)))
+        || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
+        || state.is_barred_by_late_writes(id, device)
+        || (group.is_placeholder(device) && standings.of(device) == Availability::Down)
+        || is_unadmitted_target(state, id, group, device)
+        || (group.stale.contains(device) && is_crowded_out(state, id, device, &group.in_sync))
 }
 
 /// Whether `device` was chosen for a replica before a lock came to need the volume, and is not admitted (rule LK5).
@@ -312,6 +337,23 @@ pub(super) fn unejectable_lost_member(
             .copied()
     };
     lost.copied().or_else(refusing).or_else(unreachable)
+}
+
+/// Returns a lost in-sync member that blocks the writes of a degraded group, in which no other device can stand in.
+/// Such a member can't be ejected, because the group has only as many members as its write quorum needs.
+fn lost_member_of_degraded_quorum(
+    state: &State,
+    id: GroupId,
+    volume: &Volume,
+    group: &Group,
+    standings: &AvailabilityMap,
+) -> Option<DeviceId> {
+    let is_gone = |device: &DeviceId| standings.is_lost(device) || standings.is_unreachable(id, device);
+    let is_stuck = group.in_sync.len() < usize::from(volume.replicas)
+        && group.in_sync.len() <= volume.quorums().in_sync_min()
+        && group.moving.is_none()
+        && (group.joining.iter().chain(&group.stale)).all(|it| is_useless(state, (id, group), standings, it));
+    group.in_sync.iter().copied().find(is_gone).filter(|_| is_stuck)
 }
 
 /// Whether `device` is in the group only as the target of a replica move, so that the group keeps enough members if the
@@ -416,7 +458,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
         if replacements.len() >= REBUILDS_MAX.0 {
             break;
         }
-        let is_move = matches!(want, MembershipChange::Move(_));
+        let mut is_move = matches!(want, MembershipChange::Move(_));
         let stays_listed = |device: &DeviceId| stays_listed(state, view, standings, (id, group), device, now);
         let blocking = unejectable_lost_member(id, volume, group, standings);
         let (lost, spare) = match want {
@@ -473,7 +515,20 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                     };
                     Some((lost, spares.choose(&vacancy, has_turn)?))
                 };
-                match all.find_map(with_spare) {
+                let mut found = all.find_map(with_spare);
+                // Nor must it block an in-sync member for whose replacement the guest's writes wait.
+                if let (None, Some(from)) = (
+                    found,
+                    lost_member_of_degraded_quorum(state, id, volume, group, standings),
+                ) {
+                    found = spares.choose(&spares.vacancy(id, from), has_turn).map(|to| (from, to));
+                    is_move |= found.is_some();
+                }
+                let target = group.moving.as_ref().map(|moving| moving.to);
+                let lost_target = target.filter(|it| {
+                    !is_move && is_useless(state, (id, group), standings, it) && is_only_target(volume, group, it)
+                });
+                match found {
                     Some((lost, spare)) => {
                         *queue.filling.entry(spare).or_default() += 1;
                         queue.in_progress += 1;
@@ -481,7 +536,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                     }
                     // Cancel the move. A new move may target the failure domain of the leaving replica, which a spare
                     // may not.
-                    None if is_only_target(volume, group, &lost) => (lost, None),
+                    None if lost_target.is_some() => (lost_target.unwrap_or(lost), None),
                     // Writes are blocked, and the only spares share a failure domain with an absent former member.
                     None if is_move && !spares.has(id, lost) => {
                         match group.stale.iter().find(|it| spares.has(id, **it)) {
@@ -549,6 +604,9 @@ pub(super) fn loss_reason(
                 "a locked snapshot needs the volume, and the device's node is not admitted".to_string()
             }
             false if is_full(state, standings, device) => "the device is full".to_string(),
+            false if is_crowded_out(state, id, device, &group.in_sync) => {
+                "another device has taken its place in its failure domain".to_string()
+            }
             false if standings.unable_to_rejoin.contains(&(id, *device)) => {
                 "the device is up, but its replica keeps failing to resync".to_string()
             }

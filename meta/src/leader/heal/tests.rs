@@ -22,6 +22,7 @@ use super::observations::{AttachmentReport, GroupReport, Observations, Progress}
 use super::{HealSettings, decide};
 use crate::leader::testing::{OWN_ID, Rig};
 use crate::limits::*;
+use crate::state::Refusal;
 use crate::state::command::*;
 use crate::state::events::EventKind;
 use crate::state::model::*;
@@ -156,6 +157,11 @@ impl Story {
 
     /// The holder changes the configuration.
     fn configure(&mut self, in_sync: &[u8], joining: &[u8]) {
+        assert_eq!(self.try_configure(in_sync, joining), None);
+    }
+
+    /// The holder proposes a configuration. Returns the reason if it is refused.
+    fn try_configure(&mut self, in_sync: &[u8], joining: &[u8]) -> Option<Refusal> {
         let devices = |numbers: &[u8]| numbers.iter().map(|number| device(*number)).collect();
         let change = GroupChange {
             index: GroupIndex(0),
@@ -173,7 +179,7 @@ impl Story {
         let crate::state::Outcome::Configured(outcomes) = configured.unwrap() else {
             panic!("not a configuration")
         };
-        assert_eq!(outcomes[0].2, None);
+        outcomes[0].2.clone()
     }
 
     /// Clients attach all volumes, and eject the device from the groups that it is in.

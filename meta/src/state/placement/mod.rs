@@ -17,7 +17,7 @@ use cairn_api::Code;
 use cairn_proto::ids::*;
 pub(crate) use rule::{Obstacle, Obstacles, PlacementRule};
 pub(crate) use site::Site;
-pub(crate) use spares::{SpareSelector, Vacancy, is_apart};
+pub(crate) use spares::{SpareSelector, Vacancy, is_apart, is_crowded_out, shares_domain};
 
 use crate::limits::{COPYSETS_PER_DEVICE, COPYSETS_PER_DEVICE_MIN, PLACEMENT_SAMPLE};
 use crate::state::Refusal;

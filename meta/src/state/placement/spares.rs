@@ -524,6 +524,33 @@ pub(crate) fn is_apart(
     vacancy.is_another_disk(&spare) && Site::of(state, &spare).is_some_and(is_free)
 }
 
+/// Returns whether `device` may not join the degraded group `id`, because one of `members` has taken its place in its
+/// failure domain. See [`is_apart`] for the harm.
+///
+/// That is so only if the group lists enough other devices. If it does not, the two replicas were placed before their
+/// devices came to share a failure domain, and one replica less would not be safer than it was before.
+pub(crate) fn is_crowded_out(state: &State, id: GroupId, device: &DeviceId, members: &[DeviceId]) -> bool {
+    let (group, replicas) = (
+        &state.groups[&id],
+        usize::from(state.volumes[&id.volume].desired_replicas()),
+    );
+    let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device);
+    let has_excess = group.in_sync.len() + group.joining.len() + group.stale.len() > replicas;
+    (replicas > 2 && group.in_sync.len() < replicas && has_excess && !is_target && !group.rescue.contains(device))
+        && shares_domain(state, id, device, members)
+}
+
+/// Returns whether `device` is in the same failure domain as another one of `members`, which belong to group `id`.
+pub(crate) fn shares_domain(state: &State, id: GroupId, device: &DeviceId, members: &[DeviceId]) -> bool {
+    let spread = PlacementRule::of(state, id.volume).spread;
+    let domain_of = |device: &DeviceId| Site::of(state, device).map(|site| site.domain(spread));
+    let own = domain_of(device);
+    own.is_some()
+        && members
+            .iter()
+            .any(|member| member != device && domain_of(member) == own)
+}
+
 /// Returns an upper bound on the size of a replica whose size was not reported: it cannot exceed the used bytes of any
 /// in-sync device, nor the group's full size.
 fn bytes_at_most(state: &State, id: GroupId, group: &Group) -> u64 {

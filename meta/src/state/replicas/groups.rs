@@ -230,6 +230,12 @@ impl State {
                         self.describe_device(device)
                     ));
                 }
+                Some(_) if crate::state::placement::is_crowded_out(self, id, device, &all) => {
+                    return refuse(format!(
+                        "{} cannot join the group: another replica has taken its place in its failure domain",
+                        self.describe_device(device)
+                    ));
+                }
                 Some(DeviceState::Active) => {}
                 Some(state) => {
                     let name = self.describe_device(device);

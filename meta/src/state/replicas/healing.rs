@@ -203,7 +203,9 @@ impl State {
         if !now.in_sync.contains(&from) {
             return refuse("only an in-sync replica can be moved to another device");
         }
-        if now.in_sync.len() < usize::from(volume.replicas) || now.moving.is_some() {
+        // A member that the write quorum needs can't be ejected, so only a move can replace it.
+        let is_needed = command.purpose == MovePurpose::Safety && now.in_sync.len() <= volume.quorums().in_sync_min();
+        if (now.in_sync.len() < usize::from(volume.replicas) && !is_needed) || now.moving.is_some() {
             return refuse("cannot move a replica while the group is degraded or another move is in progress");
         }
         // An ejected member returns in one step, because reads of lost blocks fail while it is not listed (rule FD7).

@@ -287,6 +287,13 @@ impl Group {
                 if self.is_replaced_by(&config) {
                     return self.adopt(cx, config);
                 }
+                // A device that may not join would otherwise be proposed again and again, in place of one that may.
+                let refused = self
+                    .change
+                    .map_or(SlotMask::NONE, |change| change.joining.minus(self.joining));
+                for slot in refused.iter() {
+                    self.replicas[slot].health.rejoin_at = cx.now + cx.limits.meta_retry_max * 3;
+                }
                 self.change = None;
                 self.change_paused = cx.now + cx.limits.meta_retry_max;
                 self.recheck_quorums(cx);

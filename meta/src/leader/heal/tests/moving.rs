@@ -179,7 +179,7 @@ fn move_with_lost_target_restarts_to_another_device_of_source_host() {
     assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(6)));
 }
 
-fn put_on_one_host(story: &mut Story, host: &str, numbers: [u8; 2]) {
+pub(super) fn put_on_one_host(story: &mut Story, host: &str, numbers: [u8; 2]) {
     for number in numbers {
         let devices = vec![registration(device(number))];
         let registered = node(&format!("n{number}"), ["", "", host], devices);
@@ -221,6 +221,79 @@ fn a_lost_member_without_a_spare_does_not_block_the_rebuild_of_another_replica()
     );
     story.pass_with(None, 70);
     assert_eq!(story.group().stale, [device(5)]);
+}
+
+/// The source and the target of a move within one host are both lost, and that host gets another device.
+#[test]
+fn two_lost_devices_of_one_host_are_replaced_by_a_third_device_of_that_host() {
+    let mut story = Story::new();
+    put_on_one_host(&mut story, "a", [3, 4]);
+    put_on_one_host(&mut story, "a", [4, 5]);
+    story.attach(1, false);
+    story.dies(5);
+    story.pass_with(None, 8);
+    drain(&mut story, 3, true).unwrap();
+    story.pass_with(None, 2);
+    story.dies(3);
+    story.dies(4);
+    story.configure(&[1, 2], &[]);
+    drain(&mut story, 3, false).unwrap();
+    assert_eq!(story.group().stale, [device(4), device(3)]);
+    story.pass_with(None, 70);
+    story.alive.push(5);
+    story.pass_with(None, 20);
+    assert_eq!(story.group().stale, [device(5)]);
+}
+
+/// Device 3 is lost and ejected, and no host is free for its replica. Then device 2 is lost too, which blocks writes.
+/// Only device 4 is left, on the host of device 2.
+fn degraded_group_that_loses_its_quorum() -> Story {
+    let mut story = Story::new();
+    put_on_one_host(&mut story, "a", [2, 4]);
+    put_on_one_host(&mut story, "b", [3, 5]);
+    story.attach(1, false);
+    story.dies(3);
+    story.dies(5);
+    story.configure(&[1, 2], &[]);
+    story.pass_with(None, 70);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
+    story.dies(2);
+    story.pass_with(None, 70);
+    story
+}
+
+#[test]
+fn lost_member_that_blocks_a_degraded_group_is_replaced_within_its_failure_domain() {
+    let mut story = degraded_group_that_loses_its_quorum();
+    let moving = story.group().moving.expect("writes wait for a replacement");
+    assert_eq!((moving.from, moving.to), (device(2), device(4)));
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.configure(&[1, 4], &[]);
+    assert!(story.try_configure(&[1, 4], &[2]).is_some(), "2 and 4 are on one host");
+    story.pass_with(None, 5);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
+    story.alive.push(5);
+    story.pass_with(None, 20);
+    assert_eq!(story.group().stale, [device(5)]);
+}
+
+#[test]
+fn move_in_a_degraded_group_is_cancelled_if_its_target_is_lost() {
+    let mut story = degraded_group_that_loses_its_quorum();
+    assert!(story.group().moving.is_some());
+    story.dies(4);
+    story.pass_with(None, 70);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
+}
+
+#[test]
+fn move_in_a_degraded_group_is_cancelled_if_its_target_becomes_full() {
+    let mut story = degraded_group_that_loses_its_quorum();
+    assert!(story.group().moving.is_some());
+    story.fixture.apply(Story::uses(4, 1024 * GIB)).unwrap();
+    story.pass_with(None, 5);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
 }
 
 #[test]

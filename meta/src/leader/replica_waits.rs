@@ -106,9 +106,10 @@ pub(super) fn text_of(state: &State, view: &Observations, now: Time, id: GroupId
             "The device is up, but the volume's export can't reach it. This wait has no timeout: repair that network \
              path, or run {accept}"
         ),
-        WaitCause::DamagedBlocks if wait.awaited.iter().any(|it| view.is_up_but_full(state, it, now)) => format!(
-            "The device is up, but too full to rejoin its group. This wait has no timeout: free up space on it, or \
-             run {accept}"
+        WaitCause::DamagedBlocks if wait.awaited.iter().all(|it| view.is_up_but_full(state, it, now)) => format!(
+            "The device is up, but too full to rejoin its group: free up space on it. Otherwise the wait ends after \
+             {} s (`rebuild-after`)",
+            HealSettings::of(state).timeout().as_secs()
         ),
         WaitCause::DamagedBlocks | WaitCause::UndecidedWrites => format!(
             "Bring the device back online. Otherwise the wait ends when the device is removed, or after {} s \

@@ -17,10 +17,10 @@ use crate::sim::trace::{Keep, Trace};
 
 /// Returns a cluster with one spare node, in which a volume was written without faults and then released.
 fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
-    written_cluster_with(replicas, false, planted)
+    written_cluster_with(replicas, planted, |_| {})
 }
 
-fn written_cluster_with(replicas: u8, allow_single_replica: bool, planted: Planted) -> Result<World, Violation> {
+fn written_cluster_with(replicas: u8, planted: Planted, adjust: impl Fn(&mut Options)) -> Result<World, Violation> {
     let mut options = Options {
         metas: 1,
         nodes: replicas + 1,
@@ -34,7 +34,7 @@ fn written_cluster_with(replicas: u8, allow_single_replica: bool, planted: Plant
     };
     options.volumes.truncate(1);
     options.set_copies(replicas);
-    options.volumes[0].allow_single_replica = allow_single_replica;
+    adjust(&mut options);
     options.faults.weights = FaultKind::ALL.map(|_| 0);
     let mut world = World::new(options, Trace::new(Keep::Hash));
     world.set_up()?;
@@ -179,7 +179,9 @@ struct Unreachable {
 /// Cuts an export off from the only intact replica of a group, for much longer than `rebuild-after`. The group must be
 /// rebuilt meanwhile. The guest's reads must wait, and return the right data when the partition heals.
 fn read_while_intact_replica_is_unreachable(case: Unreachable, planted: Planted) -> Result<(), Violation> {
-    let mut world = written_cluster_with(case.replicas, case.allow_single_replica, planted)?;
+    let mut world = written_cluster_with(case.replicas, planted, |options| {
+        options.volumes[0].allow_single_replica = case.allow_single_replica;
+    })?;
     let (first, count) = world.options.volumes[0].regions[0];
     let group = world.group_at(0, first);
     let mut members = world.in_sync_nodes(group).unwrap();
@@ -263,4 +265,47 @@ fn planted_bug_that_gives_up_on_an_unreachable_replica_is_detected_as_an_unexpla
     let result = read_while_intact_replica_is_unreachable(case, Planted::UnreachableNotAwaited);
     let promise = result.err().map(|broken| broken.promise);
     assert_eq!(promise, Some("no error without a cause"));
+}
+
+/// The only intact replica is on a device that was ejected, and returns too full to catch up (rule FD18).
+#[test]
+fn reads_use_an_intact_replica_on_a_full_device_before_and_after_a_spare_replaces_it() -> Result<(), Violation> {
+    const UNWRITTEN_BLOCK: u64 = 1000;
+    let mut world = written_cluster_with(3, Planted::Nothing, |options| {
+        options.rebuild_after = Duration::from_secs(60);
+    })?;
+    let (first, count) = world.options.volumes[0].regions[0];
+    let group = world.group_at(0, first);
+    let mut members = world.in_sync_nodes(group).unwrap();
+    let intact = members.pop().unwrap();
+    let session = world.open(0, 0)?;
+    let run = |world: &mut World, plan: Plan, seconds: u64| {
+        world.submit(session, plan)?;
+        world.collect_network();
+        world.pass(Duration::from_secs(seconds))?;
+        Ok::<_, Violation>(world.sessions[session].guest.in_flight.is_empty())
+    };
+    world.collect_network();
+    world.pass(Duration::from_secs(10))?;
+    world.kill(Process::Node(intact), true);
+    world.pass(Duration::from_secs(20))?;
+    members.into_iter().for_each(|node| corrupt(&mut world, node, group));
+    assert!(run(&mut world, Plan::write(UNWRITTEN_BLOCK, 1), 1)?);
+    assert!(!run(&mut world, Plan::read(first, count.min(16)), 5)?, "the read waits");
+
+    world.fill(intact, true);
+    world.pass(Duration::from_secs(200))?;
+    assert!(run(&mut world, Plan::read(first, count.min(16)), 1)?);
+    let members = world.in_sync_nodes(group).unwrap();
+    assert!(members.len() == 3 && !members.contains(&intact), "{members:?}");
+
+    world.fill(intact, false);
+    world.pass(Duration::from_secs(120))?;
+    world.read_everything()?;
+    assert!(world.errors.is_empty(), "{:?}", world.errors);
+    world.come_to_rest()?;
+    world
+        .history
+        .check(&|_, block| world.group_at(0, block).index.0)
+        .map(drop)
 }

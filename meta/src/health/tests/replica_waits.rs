@@ -1004,18 +1004,14 @@ fn operator_can_end_a_wait_for_an_unreachable_device() {
 }
 
 #[test]
-fn wait_for_a_full_device_has_no_timeout_and_asks_for_space() {
+fn wait_for_a_full_device_asks_for_space_and_times_out() {
     let mut rig = with_volume();
     let hypervisor = rig.add_principal("hypervisor", 100, Role::Hypervisor);
     rig.apply_as(&hypervisor, attach("v", 1, false));
     rig.disk(1).used_bytes = rig.disk(1).capacity_bytes;
-    let seconds = 2 * timeout_s(&rig);
-    assert!(!keep_waiting(
-        &mut rig,
-        &hypervisor,
-        &wait(WaitCause::DamagedBlocks),
-        seconds
-    ));
+    let (wait, seconds) = (wait(WaitCause::DamagedBlocks), timeout_s(&rig));
+    assert!(!keep_waiting(&mut rig, &hypervisor, &wait, seconds / 2));
     let shown = rig.call(|leader, cx| replica_waits::of_volume(&leader.view(cx), V));
     assert!(shown[0].remedy.contains("free up space"), "{shown:?}");
+    assert!(keep_waiting(&mut rig, &hypervisor, &wait, 2 * seconds));
 }

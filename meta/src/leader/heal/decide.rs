@@ -84,9 +84,9 @@ pub(crate) struct AvailabilityMap {
     /// replicas, even though their device may be healthy. Their group serves no I/O, or can't repair them.
     pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
     /// Old replicas on devices that returned after being replaced. They may have good copies of blocks that are damaged
-    /// on the group's current members, so they are kept even on a draining or full device.
+    /// on the group's current members, so they may rejoin even on a draining device.
     may_repair: BTreeSet<(GroupId, DeviceId)>,
-    /// The replicas in `may_repair` whose device is down or unreachable.
+    /// The replicas in `may_repair` whose device is down, unreachable or full.
     absent: BTreeSet<(GroupId, DeviceId)>,
     /// Replicas on devices that are up, but that a failing network path has made useless for too long (rule NP2).
     pub(super) unreachable: BTreeSet<(GroupId, DeviceId)>,
@@ -253,8 +253,12 @@ fn needed_change(
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
     let can_go = |device: &&DeviceId| !group.rescue.contains(device);
-    // An unreachable former member may stay listed indefinitely (rule FD17), so it must not hold up the others.
-    let may_stay = |device: &DeviceId| standings.is_unreachable(id, device) && is_former_member(group, device);
+    // An unreachable or full former member may stay listed indefinitely (rules FD17 and FD18), so it must not hold up
+    // the others.
+    let may_stay = |device: &DeviceId| {
+        let is_full_but_needed = is_full(state, standings, device) && standings.may_repair.contains(&(id, *device));
+        (standings.is_unreachable(id, device) || is_full_but_needed) && is_former_member(group, device)
+    };
     if group.in_sync.len() + rest >= replicas {
         // Lost members can be removed. If enough members are in sync, so can stale ones.
         let all_in_sync = group.in_sync.len() >= replicas;
@@ -476,7 +480,9 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 let has_turn = queue.in_progress < REBUILDS_MAX.0 && queue.has_free_slot(&awaited);
                 let is_unreachable = view.has_failing_path(state, id, &awaited, now);
                 coverage::hit_if(is_unreachable, Mark::UnreachableMemberAwaited);
-                let is_back = !view.is_new(now) && view.served_for(&awaited, now).is_some() && !is_unreachable;
+                let is_back = !view.is_new(now)
+                    && view.served_for(&awaited, now).is_some()
+                    && !view.is_kept_from_joining(state, id, &awaited, now);
                 if !is_back || !view.may_repair(id, &awaited) || group.moving.is_some() || !has_turn {
                     continue;
                 }

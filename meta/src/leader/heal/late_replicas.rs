@@ -56,9 +56,9 @@ impl Observations {
         }
     }
 
-    /// Records the ejected members of `groups` that are down, unreachable or about to be removed while their volume has
-    /// damage. Reads of lost blocks wait for them (rule FD7), so they must be compared, even if others have filled the
-    /// group by then. Forgets those that are lost, which an operator must be able to drain and remove.
+    /// Records the ejected members of `groups` that are down, unreachable, full or about to be removed while their
+    /// volume has damage. Reads of lost blocks need them (rules FD7 and FD18), so they must be compared, even if others
+    /// have filled the group by then. Forgets those that are lost, which an operator must be able to drain and remove.
     pub(super) fn note_absent_replicas(
         &mut self,
         state: &State,
@@ -97,10 +97,18 @@ impl Observations {
                 } else if state.is_draining(device) && self.fails_to_rejoin(id, device) {
                     // The drain would never end. Rule 74 keeps the device's data.
                     self.late.remove(&(id, *device));
-                } else if (is_complete || state.is_draining(device))
-                    && state.devices()[device].fullness() != Fullness::Full
+                } else if (is_complete || state.is_draining(device)) && !self.is_up_but_full(state, device, now) {
+                    self.late.entry((id, *device)).or_insert(true);
+                }
+            }
+            let unsynced = group.joining.iter().chain(&group.stale);
+            for device in unsynced.filter(|it| !group.rebuilding.contains(it) && !group.is_placeholder(it)) {
+                // A drain frees up space, after which rule 74 brings the replica back.
+                if self.is_up_but_full(state, device, now)
+                    && !state.is_draining(device)
+                    && self.late.len() < LATE_COPIES_MAX
+                    && self.is_damage_reported(state, id, device)
                 {
-                    // A full device could not rejoin. Rule 74 keeps its data until it has room.
                     self.late.entry((id, *device)).or_insert(true);
                 }
             }
@@ -186,13 +194,18 @@ impl Observations {
     }
 
     /// Returns the replicas that [may repair](Self::may_repair) their group, but can't be compared with it now, because
-    /// their device is down or unreachable.
+    /// their device is down, unreachable or full.
     pub(super) fn absent_late_replicas(&self, state: &State, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let uncompared = self.late.iter().filter(|(_, waits)| **waits).map(|(key, _)| *key);
         let is_absent = |(id, device): &(GroupId, DeviceId)| {
-            self.served_for(device, now).is_none() || self.has_failing_path(state, *id, device, now)
+            self.served_for(device, now).is_none() || self.is_kept_from_joining(state, *id, device, now)
         };
         uncompared.filter(is_absent).collect()
+    }
+
+    /// Whether a failing network path or a lack of space keeps the running `device` from rejoining group `id`.
+    pub(super) fn is_kept_from_joining(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
+        self.has_failing_path(state, id, device, now) || self.is_up_but_full(state, device, now)
     }
 
     /// Iterates over the devices whose replica is no longer a member of its group, but is kept because it may have good
@@ -258,6 +271,9 @@ pub(super) fn is_awaited(
 ) -> bool {
     let may_have_unreported_loss = match is_complete(&state.volumes()[&id.volume], group) {
         true => !view.has_heard_from_members(id, group, now),
+        false if state.volumes()[&id.volume].desired_replicas() <= 2 => {
+            view.is_kept_from_joining(state, id, device, now)
+        }
         false => view.has_failing_path(state, id, device, now),
     };
     // A new leader has yet to learn which devices are down, and which volumes have damage.
@@ -270,10 +286,11 @@ fn is_complete(volume: &Volume, group: &Group) -> bool {
     group.in_sync.len() >= usize::from(volume.desired_replicas())
 }
 
-/// Whether `device`, which is not in sync, must stay listed in group `id` when a spare takes its place (rule FD17).
+/// Whether `device`, which is not in sync, must stay listed in group `id` when a spare takes its place (rules FD17 and
+/// FD18).
 ///
-/// That is so if the device is up but unreachable, and may have the only good copy of a block. With two replicas, that
-/// is not known before the other one has been copied.
+/// That is so if the device is up but unreachable or full, and may have the only good copy of a block. With two
+/// replicas, that is not known before the other one has been copied.
 pub(super) fn stays_listed(
     state: &State,
     view: &Observations,
@@ -285,7 +302,7 @@ pub(super) fn stays_listed(
     let has_single_source = is_former_member(group, device) && state.volumes()[&id.volume].desired_replicas() <= 2;
     !group.in_sync.contains(device)
         && may_rejoin(state, standings, id, device)
-        && view.has_failing_path(state, id, device, now)
+        && view.is_kept_from_joining(state, id, device, now)
         && (view.may_repair(id, device) || has_single_source)
 }
 

@@ -31,8 +31,8 @@ pub(crate) struct ReportedWait {
     /// Time of the first later report without this wait. A holder reports a wait only once it has lasted for a moment,
     /// so one that needs an operator is kept a little longer. Its problem would otherwise end with each new holder.
     omitted_since: Option<Time>,
-    /// The last time at which the holder may have been cut off from an awaited device that was up, or at which that
-    /// device was too full to rejoin (rule FD17). A new leader does not know yet, so it assumes so at the first report.
+    /// The last time at which the holder may have been cut off from an awaited device that was up (rule FD17). A new
+    /// leader does not know that yet, so it assumes so at the first report.
     cut_off_at: Option<Time>,
     /// Whether all awaited devices were up at the last report.
     were_awaited_up: bool,
@@ -131,9 +131,7 @@ impl Observations {
             let earlier = self.waits.get(&id).filter(is_same);
             let mut awaited = wait.awaited.iter();
             let may_be_cut_off = match earlier {
-                Some(_) => {
-                    awaited.any(|it| self.has_failing_path(state, id, it, now) || self.is_up_but_full(state, it, now))
-                }
+                Some(_) => awaited.any(|device| self.has_failing_path(state, id, device, now)),
                 None => awaited.any(|device| self.is_served(device, now)),
             };
             let reported = ReportedWait {

@@ -1,5 +1,6 @@
 //! Devices that come back when their place is taken, and may have what all others have lost.
 
+use super::moving::put_on_one_host;
 use super::*;
 use crate::leader::retention::ViewBytes;
 
@@ -143,6 +144,53 @@ fn absent_member_of_a_damaged_volume_stays_listed_until_it_is_compared() {
     story.configure(&left, &[]);
     story.pass_with(None, 5);
     assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
+}
+
+#[test]
+fn full_former_member_of_a_damaged_volume_stays_listed_and_rejoins_when_it_has_room() {
+    let mut story = with_one_absent();
+    let epoch = story.group().epoch;
+    story.fixture.apply(Story::uses(3, 1024 * GIB)).unwrap();
+    story.alive.push(3);
+    story.pass_with(None, 200);
+    assert_eq!((story.group().epoch, story.group().stale), (epoch, vec![device(3)]));
+    story.fixture.apply(Story::uses(3, GIB)).unwrap();
+    story.pass_with(None, 2);
+    assert_eq!(story.group().moving.map(|it| it.to), Some(device(3)));
+}
+
+#[test]
+fn full_former_member_of_a_damaged_volume_stays_listed_beside_its_replacement() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    story.configure(&[1, 2], &[]);
+    damage(&mut story, true);
+    story.fixture.apply(Story::uses(3, 1024 * GIB)).unwrap();
+    story.pass_with(None, 200);
+    assert_eq!(story.group().stale, [device(3), device(4)]);
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.pass_with(None, 200);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
+    damage(&mut story, false);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().stale, []);
+}
+
+#[test]
+fn full_former_member_of_a_damaged_volume_is_replaced_within_its_host_and_may_not_rejoin_beside_the_spare() {
+    let mut story = Story::new();
+    put_on_one_host(&mut story, "a", [3, 4]);
+    put_on_one_host(&mut story, "b", [2, 5]);
+    story.attach(1, false);
+    story.configure(&[1, 2], &[]);
+    damage(&mut story, true);
+    story.fixture.apply(Story::uses(3, 1024 * GIB)).unwrap();
+    story.pass_with(None, 20);
+    assert_eq!(story.group().stale, [device(3), device(4)]);
+    story.configure(&[1, 2], &[4]);
+    let refusal = story.try_configure(&[1, 2], &[3, 4]).expect("both are on one host");
+    assert!(refusal.message.contains("failure domain"), "{refusal:?}");
 }
 
 /// Returns the cluster at the moment at which a move from device 3 to device 4 has completed.

@@ -861,6 +861,9 @@ pub const RELEASE_INTERVAL_MS: u64 = 30_000;
 /// Maximum number of old replicas on replaced devices that the leader tracks because they may have good copies of
 /// blocks that their group has lost.
 pub const LATE_COPIES_MAX: usize = 4096;
+/// Time for which damage must have been reported before a replaced device is brought back for it. The members repair
+/// any other damage than a lost block sooner.
+pub const REINSTATE_AFTER_MS: u64 = 4000;
 /// Time for which the verification of a group's only replica permits its former members to drop theirs.
 pub const VERIFIED_KEPT_MS: u64 = 600_000;
 

@@ -17,10 +17,9 @@ use cairn_proto::time::Time;
 use super::decide::AvailabilityMap;
 use super::moves::{CopyCounts, begin, healthy_groups, usable};
 use super::observations::Observations;
-use crate::limits::{DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS};
+use crate::limits::{DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS, REINSTATE_AFTER_MS};
 use crate::state::command::{Command, MoveMember};
 use crate::state::model::{Group, MovePurpose, State, Volume};
-use crate::state::nodes::space::Fullness;
 
 /// The cause of a move that puts a late replica back into its group.
 const REINSTATEMENT_CAUSE: &str = "the volume has corrupt blocks, and the target device may have intact copies of them";
@@ -241,6 +240,12 @@ impl Observations {
             }
         }
         late.retain(|key, waits| *waits || (self.is_served(&key.1, now) && !self.paths.overdue.contains(key)));
+        let damaged = late
+            .keys()
+            .filter(|(id, device)| late[&(*id, *device)] && self.is_damage_reported(state, *id, device));
+        self.damaged_since = damaged
+            .map(|(id, _)| (*id, self.damaged_since.get(id).copied().unwrap_or(now)))
+            .collect();
         self.late = late;
     }
 
@@ -368,8 +373,10 @@ pub(super) fn reinstatements(
         return commands;
     }
     let mut spares = usable(state, view, now);
-    let waiting = view.late.iter().filter(|(_, waits)| **waits);
-    let ids: BTreeSet<&GroupId> = waiting.map(|((id, _), _)| id).collect();
+    // Damage that comes and goes would otherwise start and cancel the same move again and again.
+    let is_lasting = |since: &Time| now.saturating_since(*since) >= Duration::from_millis(REINSTATE_AFTER_MS);
+    let lasting = view.damaged_since.iter().filter(|(_, since)| is_lasting(since));
+    let ids: BTreeSet<&GroupId> = lasting.map(|(id, _)| id).collect();
     for (id, _, group) in healthy_groups(state, standings, ids) {
         if load.moving >= DRAINS_MAX {
             break;

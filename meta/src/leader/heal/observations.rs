@@ -225,6 +225,8 @@ pub struct Observations {
     /// Old replicas on devices that returned after being replaced, kept because they may have good copies of blocks
     /// that their group has lost. The value is true until the replica has been compared with its group.
     pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
+    /// The groups in `late` that have reported damage, each with the time since which it has been reported.
+    pub(super) damaged_since: BTreeMap<GroupId, Time>,
     /// The complete groups that still list a former member, each with its epoch and the time at which the leader first
     /// saw that epoch.
     pub(super) completed: BTreeMap<GroupId, (Epoch, Time)>,

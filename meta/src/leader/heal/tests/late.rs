@@ -82,7 +82,7 @@ fn replaced_device_that_returns_rejoins_once_if_the_group_has_lost_blocks() {
     let mut story = with_one_back();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3), "it may have what the others have lost");
-    story.pass_with(None, 2);
+    story.pass_with(None, 6);
     let moving = story.group().moving.expect("it takes a place");
     assert_eq!(moving.to, device(3));
     story.pass_with(None, 30);
@@ -100,6 +100,20 @@ fn replaced_device_that_returns_rejoins_once_if_the_group_has_lost_blocks() {
     assert!(drops(&mut story, moving.from.uuid.0[0]));
     story.pass_with(None, 30);
     assert_eq!((story.group().moving, story.group().in_sync.len()), (None, 3));
+}
+
+#[test]
+fn damage_that_comes_and_goes_does_not_bring_back_a_replaced_device() {
+    let mut story = with_one_back();
+    let epoch = story.group().epoch;
+    for _ in 0..5 {
+        damage(&mut story, true);
+        assert!(!drops(&mut story, 3));
+        story.pass_with(None, 3);
+        damage(&mut story, false);
+        story.pass_with(None, 1);
+    }
+    assert_eq!(story.group().epoch, epoch);
 }
 
 /// Device 3 is down and ejected, and the volume has damage. A move to device 4 has completed the group without 3.
@@ -271,7 +285,7 @@ fn member_that_is_ejected_just_after_its_restart_does_not_count_as_compared() {
     let mut story = with_one_back();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3));
-    story.pass_with(None, 2);
+    story.pass_with(None, 6);
     let leaving = story.group().moving.expect("device 3 takes a place").from.uuid.0[0];
     story.dies(leaving);
     story.pass_with(None, 8);
@@ -408,7 +422,7 @@ fn replica_replaced_during_its_outage_is_kept_while_the_group_has_lost_blocks() 
     let mut story = with_one_back();
     damage(&mut story, true);
     assert!(!drops(&mut story, 3));
-    story.pass_with(None, 2);
+    story.pass_with(None, 6);
     story.configure(&[1, 2, 4], &[3]);
     story.dies(2);
     story.pass_with(None, 8);

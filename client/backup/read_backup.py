@@ -92,7 +92,7 @@ def find_backup(store, key, volume, backup):
     for position in range(f.u(32)):
         name, time, _snapshot, _schedule = f.text(), f.u(64), f.take(16), f.option(f.text)
         _group, _set, run = f.option(lambda: f.take(20)), f.option(f.text), f.run()
-        _sizes_and_flags, _writer, _set_complete = f.take(34), f.option(f.text), f.u(8)
+        _sizes_and_flags, _writer, _set_state = f.take(34), f.option(f.text), f.u(8)
         if backup in (name, "latest"):
             matches.append((time, position, run))
     need(matches, f"{volume} has no backup {backup}")

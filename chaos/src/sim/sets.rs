@@ -211,6 +211,7 @@ impl World {
         let mut retention = Retention {
             keep: job.keep,
             protect_group: job.complete_set_id.as_ref().map(parse),
+            latest_group: job.latest_set_id.as_ref().map(parse),
             superseded_group: job.superseded_set_id.as_ref().map(parse),
             ..Retention::default()
         };

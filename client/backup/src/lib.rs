@@ -38,7 +38,7 @@ pub use cursor::Cursor;
 pub use damage::{Damage, Ranges, VerifyReport};
 pub use error::{Error, ErrorKind, Result};
 pub use expiry::Expiry;
-pub use format::catalog::{Backup, Catalog, Group, Label, Owner, UnfinishedBackup};
+pub use format::catalog::{Backup, Catalog, Group, Label, Owner, SetState, UnfinishedBackup};
 pub use format::manifest::VolumeInfo;
 pub use format::names::{RunId, SeriesId, Uuid};
 pub use image::{BackupImage, ImageBlock, ImageRead};

@@ -12,7 +12,7 @@ use crate::format::catalog::Adoption;
 use crate::limits::{BACKUPS_MAX, RETAINED_BACKUPS_MAX, STORE_REQUESTS_MAX};
 use crate::store::check_texts;
 use crate::window::Window;
-use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, Store, Uuid};
+use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, SetState, Store, Uuid};
 
 /// Reserved backup name that selects the backup with the newest snapshot.
 const LATEST: &str = "latest";
@@ -45,6 +45,8 @@ pub struct Retention {
     /// Id of a set of simultaneous snapshots of several volumes. The backup that belongs to this set is kept regardless
     /// of age, so that the volumes can be restored together.
     pub protect_group: Option<Uuid>,
+    /// Id of the set of the volume's last backup, as far as the cluster knows.
+    pub latest_group: Option<Uuid>,
     /// Id of an incomplete set that the new backup repeats. An intact new backup replaces the backup of that set.
     pub superseded_group: Option<Uuid>,
 }
@@ -179,11 +181,18 @@ impl Retention {
             // The last backup's set may still be running.
             let (restorable, incomplete): (Vec<&Backup>, Vec<&Backup>) = by_time.iter().copied().partition(|backup| {
                 backup.label.set.is_none()
-                    || backup.is_set_complete
+                    || backup.set_state == SetState::Complete
                     || own.last() == Some(backup)
                     || self.protects(backup)
             });
             kept.extend(self.select(&restorable));
+            // A set that may be complete stays as long as a complete one would, but takes the place of no other.
+            for unknown in incomplete.iter().filter(|it| it.set_state == SetState::Unknown) {
+                let place = restorable.partition_point(|it| it.label.taken_unix_ms <= unknown.label.taken_unix_ms);
+                let mut with_unknown = restorable.clone();
+                with_unknown.insert(place, unknown);
+                kept.extend(self.select(&with_unknown).take(unknown.label.name.as_str()));
+            }
             for backup in incomplete {
                 if kept.len() > RETAINED_BACKUPS_MAX {
                     kept.remove(backup.label.name.as_str());
@@ -250,6 +259,9 @@ impl Catalog {
     /// Adds a complete backup, and drops the backups of its schedule that `retention` no longer keeps (BK11). Returns
     /// the names of the dropped backups.
     pub fn add(&mut self, backup: Backup, retention: Option<&Retention>) -> Result<Vec<String>> {
+        if let Some(retention) = retention.filter(|_| self.find(&backup.label.name).is_err()) {
+            self.record_set_states(&backup, retention);
+        }
         let mut dropped = retention.map_or_else(Vec::new, |retention| self.expired(&backup, retention));
         self.spare_foreign(&mut dropped, backup.label.taken_unix_ms);
         let volume = &self.owner.name;
@@ -270,13 +282,29 @@ impl Catalog {
             .hint("Delete some with `cairn backup delete`."));
         }
         self.backups.retain(|older| !dropped.contains(&older.label.name));
-        // Only the cluster knows that a set is complete, and only after its last job. The next backup records it.
-        for older in self.backups.iter_mut().filter(|older| older.label.set.is_some()) {
-            older.is_set_complete |= retention.is_some_and(|retention| retention.protects(older));
-        }
         self.backups.push(backup);
         (self.unfinished, self.adopted) = (None, None);
         Ok(dropped)
+    }
+
+    /// Records what the cluster knows about the sets of the backups before `new`. Only the cluster knows that a set is
+    /// complete, and only after its last job (rule VS6).
+    fn record_set_states(&mut self, new: &Backup, retention: &Retention) {
+        let mut own = self
+            .backups
+            .iter_mut()
+            .filter(|it| it.label.schedule == new.label.schedule);
+        if let Some(last) = own.next_back()
+            && last.label.set.is_some()
+            && last.set_state == SetState::Incomplete
+            && last.label.group.map(|group| group.id) != retention.latest_group
+        {
+            last.set_state = SetState::Unknown;
+        }
+        let in_sets = self.backups.iter_mut().filter(|it| it.label.set.is_some());
+        for complete in in_sets.filter(|it| retention.protects(it)) {
+            complete.set_state = SetState::Complete;
+        }
     }
 
     fn expired(&self, new: &Backup, retention: &Retention) -> Vec<String> {

@@ -14,6 +14,7 @@ pub(crate) fn retention_of(order: &MoverJob) -> Option<Retention> {
         keep: order.keep,
         rules: order.retention.as_ref().map(|it| it.time_rules()).unwrap_or_default(),
         protect_group: order.complete_set_id.as_ref().and_then(|id| id.parse().ok()),
+        latest_group: order.latest_set_id.as_ref().and_then(|id| id.parse().ok()),
         superseded_group: order.superseded_set_id.as_ref().and_then(|id| id.parse().ok()),
     })
 }

@@ -15,8 +15,8 @@ use crate::format::seal::{Kind, Sealer};
 use crate::limits::{DAMAGED_OBJECTS_MAX, MESSAGE_BYTES_MAX};
 use crate::store::{check_texts, unsuitable_store};
 use crate::{
-    Backup, Catalog, Error, ErrorKind, Label, Owner, Phase, Progress, Result, Retention, RunId, Series, Source, Store,
-    UnfinishedBackup, VolumeInfo,
+    Backup, Catalog, Error, ErrorKind, Label, Owner, Phase, Progress, Result, Retention, RunId, Series, SetState,
+    Source, Store, UnfinishedBackup, VolumeInfo,
 };
 
 /// Parameters for backing up one snapshot.
@@ -295,7 +295,7 @@ impl Job<'_> {
                 uploaded_bytes: draft.state.uploaded_bytes,
                 damaged: false,
                 written_by: store.version.map(str::to_string),
-                is_set_complete: false,
+                set_state: SetState::Incomplete,
             };
             dropped = catalog.add(backup, self.request.retention.as_ref())?;
         } else {

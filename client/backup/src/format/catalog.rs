@@ -8,7 +8,7 @@ use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_proto::level::Level;
 
 use super::names::{ObjectId, RunId, SeriesId, Uuid};
-use super::{FormatResult, Record, put_pairs, take_pairs};
+use super::{FormatResult, Record, invalid, put_pairs, take_pairs};
 use crate::limits::{BACKUPS_MAX, DAMAGED_OBJECTS_MAX, FIRST_FORMAT};
 use crate::owners::FormerOwner;
 
@@ -99,9 +99,20 @@ pub struct Backup {
     pub damaged: bool,
     /// Version of the Cairn program that completed the backup. `None` if unknown.
     pub written_by: Option<String>,
-    /// Whether all backups of this backup's set are known to have succeeded. The volume's next scheduled backup sets
-    /// it.
-    pub is_set_complete: bool,
+    /// Whether all backups of this backup's set have succeeded. The volume's next scheduled backup sets it.
+    pub set_state: SetState,
+}
+
+/// What a catalog knows about the set of one of its backups.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum SetState {
+    /// The set is incomplete or was still running, or the backup belongs to no set.
+    #[default]
+    Incomplete = 0,
+    /// The backups of all volumes of the set have succeeded.
+    Complete = 1,
+    /// The cluster had no record of the backup when it made the next one, for example after a recovery of its metadata.
+    Unknown = 2,
 }
 
 /// Saved progress of an incomplete backup, from which it can resume.
@@ -204,7 +215,7 @@ impl Record for Backup {
         out.put_u64(self.uploaded_bytes);
         out.put_u8(self.damaged.into());
         self.written_by.put(out);
-        out.put_u8(self.is_set_complete.into());
+        out.put_u8(self.set_state as u8);
     }
 
     fn take(input: &mut Reader<'_>) -> FormatResult<Self> {
@@ -225,7 +236,12 @@ impl Record for Backup {
             uploaded_bytes: input.u64()?,
             damaged: input.bool("damaged")?,
             written_by: Record::take(input)?,
-            is_set_complete: input.bool("set complete")?,
+            set_state: match input.u8()? {
+                0 => SetState::Incomplete,
+                1 => SetState::Complete,
+                2 => SetState::Unknown,
+                _ => return Err(invalid("set state")),
+            },
         })
     }
 }

@@ -158,6 +158,8 @@ fn add_to_set(catalog: &mut Catalog, day: u16, last_complete: Option<u16>, reten
     };
     let mut retention = retention.clone();
     retention.protect_group = last_complete.map(id);
+    let last_group = catalog.backups.last().and_then(|it| it.label.group);
+    retention.latest_group = retention.latest_group.or(last_group.map(|group| group.id));
     retention.rules.now_ms = Some(taken_unix_ms);
     let backup = Backup {
         label,
@@ -188,6 +190,28 @@ fn weekly_retention_keeps_a_complete_set_when_one_disks_backup_fails() {
     }
     assert_eq!(days_in(&failing), [5, 13, 16, 17]);
     assert_eq!(days_in(&healthy), [5, 6, 13, 16, 17]);
+}
+
+#[test]
+fn set_that_a_recovery_has_forgotten_is_kept_like_a_complete_one_but_displaces_none() {
+    let keep = |keep| Retention {
+        keep,
+        ..Retention::default()
+    };
+    let mut catalog = Catalog::default();
+    add_to_set(&mut catalog, 0, None, &keep(4));
+    add_to_set(&mut catalog, 1, Some(0), &keep(4));
+    // The recovered cluster knows nothing of day 1, and keeps all backups until a set is complete again.
+    let after_recovery = Retention {
+        latest_group: Some(Uuid([9; 16])),
+        ..keep(u32::MAX)
+    };
+    add_to_set(&mut catalog, 2, None, &after_recovery);
+    add_to_set(&mut catalog, 3, None, &keep(u32::MAX));
+    (4..=8).for_each(|day| add_to_set(&mut catalog, day, Some(3), &keep(3)));
+    assert_eq!(days_in(&catalog), [0, 1, 3, 6, 7, 8]);
+    add_to_set(&mut catalog, 9, Some(8), &keep(3));
+    assert_eq!(days_in(&catalog), [3, 7, 8, 9]);
 }
 
 #[test]

@@ -298,7 +298,7 @@ fn cluster_schedules(state: &State, id: VolumeId) -> Vec<String> {
         .collect()
 }
 
-/// Builds the message for the open job `id`. `now_ms` is the agreed Unix time, if there is one.
+/// Describes the set that the scheduled `job` belongs to, if there is one.
 pub(super) fn to_set(state: &State, job: &backups::Job) -> Option<cairn_api::internal::BackupSet> {
     let set = state.sets.open.get(&job.request).filter(|_| job.creator.is_empty())?;
     let domain = set.domain.clone().unwrap_or_default();
@@ -310,6 +310,7 @@ pub(super) fn to_set(state: &State, job: &backups::Job) -> Option<cairn_api::int
     })
 }
 
+/// Builds the message for the open job `id`. `now_ms` is the agreed Unix time, if there is one.
 pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
     let job = &state.backups.open[&id];
     let (keep, retention) = retention_of(state, job, now_ms);
@@ -344,6 +345,7 @@ pub(super) fn to_job(state: &State, id: u64, now_ms: Option<u64>) -> MoverJob {
         group_volumes: job.group_volumes,
         set: to_set(state, job),
         complete_set_id: history.and_then(|it| it.complete).map(|id| uuid_text(id.0)),
+        latest_set_id: history.map(|it| uuid_text(it.latest.0)),
         superseded_set_id: state.superseded_set(job).map(|id| uuid_text(id.0)),
         restore: order.restore.map(|it| RestoreOptions {
             take_over: it.take_over,

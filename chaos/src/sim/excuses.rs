@@ -189,7 +189,7 @@ excuses! {
         when: "for 5 s after an attach or a growth",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
-            quote: "I/O on an attached volume never waits for a single replica",
+            quote: "The first I/O after an attach, or to space that a resize has just added, can wait a few seconds",
         },
     };
 }

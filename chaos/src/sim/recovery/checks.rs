@@ -18,6 +18,7 @@ use cairn_proto::volume_report::VolumeReport;
 
 use crate::checker::history::{End, Op, OpKind, OpNumber, Violation};
 use crate::sim::actors::Actor;
+use crate::sim::excuses::MEMBER_DESTROYED;
 use crate::sim::process::Process;
 use crate::sim::world::World;
 
@@ -406,7 +407,7 @@ impl World {
         // A member may have responded just before it lost its disk, which its holder can't know.
         let members = self.recoveries.seen.last_in_sync(id).into_iter().flatten();
         let gone = members.filter(|it| self.setup.node_of(it).is_none()).count();
-        let words = if own + gone < needed {
+        let words = if own < needed && !self.excused.by(MEMBER_DESTROYED, own + gone >= needed) {
             format!("only {own} devices have epoch {epoch} and the size for this: {op}")
         } else if index.0 >= volume.layout.stripes() && older() + replaced() < needed {
             format!("too few devices of older groups know of group {index}: {op}")

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_meta::limits::CLOSED_PERCENT;
 use cairn_meta::state::State;
 use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
 use cairn_meta::state::model::{DeviceState, Group};
@@ -212,7 +213,7 @@ impl World {
     }
 
     /// Waits until all changes of the number of replicas have finished. The operator cancels those for which the
-    /// cluster has too few usable nodes, and replaces a disk whose unreadable index keeps one waiting.
+    /// cluster has too few usable nodes with room, and replaces a disk whose unreadable index keeps one waiting.
     pub(super) fn finish_replica_changes(&mut self) -> Result<(), Violation> {
         if self.changes.highest_quorum.is_empty() {
             return Ok(());
@@ -262,7 +263,13 @@ impl World {
         let is_usable = |group: &Group, node: u8| {
             let device = self.setup.device(node);
             let record = state.devices().get(&device);
-            let is_sound = record.is_some_and(|it| it.state == DeviceState::Active && !it.lost_writes);
+            // Most simulated nodes report only the usage of their whole device, which then bounds a replica's size.
+            let members = group.in_sync.iter().filter_map(|it| state.devices().get(it));
+            let replica_bytes = members.map(|it| it.used_bytes).min().unwrap_or(0);
+            let is_sound = record.is_some_and(|it| {
+                let has_room = (it.used_bytes + replica_bytes) * 100 < it.capacity_bytes * CLOSED_PERCENT;
+                it.state == DeviceState::Active && !it.lost_writes && has_room
+            });
             let is_member = group.in_sync.contains(&device) && !self.losses.holds(Process::Node(node));
             is_member || (is_sound && self.may_hold(state, node) && state.kept_copies().all(|it| *it != device))
         };

@@ -40,6 +40,7 @@ impl World {
             STATUS_POLL,
             World::wrong_degraded_count,
         )?;
+        self.discard_replicas_given_up()?;
         self.await_promise(
             "all problems clear once everything has healed",
             STATUS_BOUND,

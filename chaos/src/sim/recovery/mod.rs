@@ -502,6 +502,28 @@ impl World {
         self.check_and_grow_again()
     }
 
+    /// Lets the operator discard the replicas that a device brings back after the end of the recovery, if it was down
+    /// when the loss of its writes was accepted.
+    pub(super) fn discard_replicas_given_up(&mut self) -> Result<(), Violation> {
+        let given_up = |state: &State| {
+            let has_lost = |id: &VolumeId| state.groups_of(*id).any(|(_, group)| group.origin.loss_accepted);
+            Vec::from_iter(state.recovery().newer.keys().copied().filter(has_lost))
+        };
+        if self.newest_state().is_none_or(|state| given_up(state).is_empty()) {
+            return Ok(());
+        }
+        self.wait_until("the replicas that were given up are discarded", |world| {
+            let Some(state) = world.newest_state().cloned() else {
+                return Ok(false);
+            };
+            for volume in given_up(&state) {
+                world.unlock_for_discard(&state, volume)?;
+                world.command(DiscardFound { volume }.into())?;
+            }
+            Ok(given_up(&state).is_empty())
+        })
+    }
+
     /// Unlocks the snapshots that keep the newer replicas of `volume` from being discarded. After an accepted loss,
     /// these replicas may be the last ones of the snapshots from before the recovery.
     fn unlock_for_discard(&mut self, state: &State, volume: VolumeId) -> Result<(), Violation> {

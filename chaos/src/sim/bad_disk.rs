@@ -76,6 +76,8 @@ pub(super) struct BadDisk {
     is_spared: bool,
     /// Number of looks that have found new read errors in the store's metadata while a group waited for this disk.
     failing_looks: u32,
+    /// Set from a revert until the next start of the disk's node: the number of losses of the metadata before the revert.
+    reverted_after_losses: Option<usize>,
     /// The time until which guests begin no operation.
     pub(super) quiet_until: Time,
     /// Whether the disk stays in use even if it has lost commits undetectably. `disk_faults` sets this, and judges the
@@ -90,6 +92,7 @@ impl BadDisk {
             images: VecDeque::new(),
             is_spared: false,
             failing_looks: 0,
+            reverted_after_losses: None,
             quiet_until: Time::ZERO,
             keeps_unnoticed_losses: false,
         }
@@ -398,13 +401,30 @@ impl World {
     }
 
     /// Replaces the disk of `node` before the node starts, if its store has refused to open it, or if a dropped write
-    /// has cut commits off its log and nobody could detect that.
+    /// or a revert has cut commits off its log and nobody could detect that.
     pub(super) fn screen_bad_disk(&mut self, node: u8) {
+        let is_revert_forgotten = node == self.victim() && self.take_forgotten_revert();
         let disk = &self.disks[usize::from(node)];
         let is_screened = self.options.has_bad_disk() && disk.has_lost_write && !self.bad_disk.keeps_unnoticed_losses;
-        if disk.is_unusable || (is_screened && self.has_unnoticed_loss()) {
+        if disk.is_unusable || is_revert_forgotten || (is_screened && self.has_unnoticed_loss()) {
             self.replace_bad_disk();
         }
+    }
+
+    /// Whether the disk was reverted while its node was down, and the only record of its later commits was then lost
+    /// together with the metadata. Returns true at most once for each revert.
+    fn take_forgotten_revert(&mut self) -> bool {
+        let losses_before = self.bad_disk.reverted_after_losses.take();
+        if losses_before.is_none_or(|losses| losses == self.recoveries.lost_states.len()) {
+            return false;
+        }
+        let device = self.setup.device(self.victim());
+        let record = self.newest_state().and_then(|state| state.devices().get(&device));
+        let image = self.disks[usize::from(self.victim())].image_as_read();
+        record.is_none_or(|it| {
+            self.recovered_commit(image)
+                .is_some_and(|commit| commit >= it.commit_seq)
+        })
     }
 
     /// Whether the faulty disk has lost commits undetectably: its log shows no damage, and the metadata servers have
@@ -494,6 +514,7 @@ impl World {
             ));
             *self.faulting.counts.entry("disk-reverted").or_default() += 1;
             self.disks[usize::from(node)].revert(self.schedule.now(), image);
+            self.bad_disk.reverted_after_losses = Some(self.recoveries.lost_states.len());
             self.bad_disk.images.clear();
             self.recoveries.seen.listings.remove(&self.setup.device(node));
         }

@@ -196,7 +196,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     },
     Exclusion {
         one: BAD_DISK,
-        other: &[Part::Case("a loss of commits that the metadata servers have not heard of (`screen_bad_disk`)")],
+        other: &[Part::Case("a loss of commits of which the metadata servers have no record (`screen_bad_disk`)")],
         reason: Reason::Guide {
             page: "reference/known-issues.md",
             quote: "If they had not, and the only other device with those writes is down when the volume is attached, the \

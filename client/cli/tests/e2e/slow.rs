@@ -339,12 +339,17 @@ fn slowness_is_attributed_to_oversized_index_or_starved_export() {
     drop(reader);
 
     let mut nbd = rig.open("vm");
-    let _reader = Repeated::start(move || {
+    let reader = Repeated::start(move || {
         nbd.read(0, 4096);
         thread::sleep(Duration::from_millis(15));
     });
     rig.finds(&[], &[]);
+    drop(reader);
+
+    // A thread that mostly sleeps gets the CPU soon, whatever its priority. So this guest makes no pauses.
+    let mut nbd = rig.open("vm");
     let _hog = starve(rig.cluster.pid(Part::Export(1)));
+    let _reader = Repeated::start(move || drop(nbd.read(0, 4096)));
     rig.finds(&["export"], &[]);
 }
 

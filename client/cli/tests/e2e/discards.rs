@@ -34,8 +34,6 @@ fn freed_space_is_discarded_on_a_block_device_and_stays_reserved_in_a_file() {
     }
     let options = DevOptions::new(cairn()).volumes(&[]).device_size("512M");
     let mut dev = start_with(options.args(&["--metas", "1", "--nodes", "3"]));
-    // Each write must wait for node-1. If that fell behind, it would get the data as small copies with pages of its log
-    // between them, and the freed runs would be too short for discards.
     ends(&dev, 0, "volume create v 128M --write-quorum 3");
     let line = dev.kill("node-1");
     let path = device_file(&dev, "node-1");
@@ -50,6 +48,11 @@ fn freed_space_is_discarded_on_a_block_device_and_stays_reserved_in_a_file() {
     (0..FREED + KEPT).for_each(|mib| guest.write(mib << 20, &content(mib)));
     let has_all = |node| metric(&dev, node, "cairn_node_used_bytes") >= ((FREED + KEPT) << 20) as f64;
     assert!(wait_until(DISCARD_BOUND, || has_all("node-1") && has_all("node-2")));
+    // Pages of the log lie between the data, and can split it into runs that are too short for discards. Only a
+    // checkpoint frees these pages, and a restart writes one.
+    let line = dev.kill("node-1");
+    dev.restart("node-1", &line);
+    wait_healthy(&dev);
     let file = device_file(&dev, "node-2");
     let file_before = allocated_mib(&file);
     let disk_before = allocated_mib(&backing);
@@ -63,7 +66,13 @@ fn freed_space_is_discarded_on_a_block_device_and_stays_reserved_in_a_file() {
     // A loaded machine may be so slow at discards that the node suspends them.
     let is_suspended = || log_of(&dev, "node-1").contains("the disk is slow at discards");
     let has_ended = || is_discarded() || (is_suspended() && allocated_mib(&backing) < disk_before);
-    assert!(wait_until(DISCARD_BOUND, has_ended), "{}", log_of(&dev, "node-1"));
+    assert!(
+        wait_until(DISCARD_BOUND, has_ended),
+        "{} of {disk_before} MiB are still allocated, and {} bytes were discarded:\n{}",
+        allocated_mib(&backing),
+        metric(&dev, "node-1", "cairn_node_discarded_bytes_total"),
+        log_of(&dev, "node-1")
+    );
     assert!(allocated_mib(&file) >= file_before);
     assert_eq!(metric(&dev, "node-2", "cairn_node_discards_enabled"), 0.0);
 

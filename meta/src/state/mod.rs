@@ -268,8 +268,9 @@ impl State {
                     "group {id} is rebuilding on a device that is neither joining nor stale"
                 ));
             }
-            let has_surplus = group.in_sync.len() > usize::from(self.volumes[&id.volume].desired_replicas());
-            let is_taken = |device: &DeviceId| has_surplus && group.in_sync.contains(device);
+            let volume = &self.volumes[&id.volume];
+            let can_eject = group.in_sync.len() > usize::from(volume.desired_replicas().min(volume.write_quorum));
+            let is_taken = |device: &DeviceId| can_eject && group.in_sync.contains(device);
             let is_open = |moving: &model::Move| {
                 group.in_sync.contains(&moving.from) && (is_filled(&moving.to) || is_taken(&moving.to))
             };

@@ -238,13 +238,14 @@ fn needed_change(
     if let Some(replaced) = group.stale.iter().find(is_replaced) {
         return Some(MembershipChange::Remove(*replaced));
     }
-    // Two lost devices in one failure domain would each rule out the spares of the other.
+    // Two useless devices in one failure domain would each rule out the spares of the other.
     let is_duplicate = |device: &&DeviceId| {
+        let takes_no_data = is_full(state, standings, device) || state.is_draining(device);
         group.in_sync.len() + others.clone().count() > replicas
-            && standings.is_lost(device)
+            && (standings.is_lost(device) || (takes_no_data && group.rebuilding.contains(device)))
             && !group.rescue.contains(device)
             && group.moving.is_none()
-            && shares_domain(state, id, device, &group.stale)
+            && shares_domain(state, volume, device, &group.stale)
     };
     if let Some(duplicate) = group.stale.iter().find(is_duplicate) {
         return Some(MembershipChange::Remove(*duplicate));
@@ -253,11 +254,12 @@ fn needed_change(
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
     let can_go = |device: &&DeviceId| !group.rescue.contains(device);
-    // An unreachable or full former member may stay listed indefinitely (rules FD17 and FD18), so it must not hold up
-    // the others.
+    // A former member that is up but can't rejoin may stay listed indefinitely (rules FD17 and FD18), so it must not
+    // hold up the others.
     let may_stay = |device: &DeviceId| {
-        let is_full_but_needed = is_full(state, standings, device) && standings.may_repair.contains(&(id, *device));
-        (standings.is_unreachable(id, device) || is_full_but_needed) && is_former_member(group, device)
+        let has_no_place = is_full(state, standings, device) || is_crowded_out(state, id, device, &group.in_sync);
+        let is_needed = has_no_place && standings.may_repair.contains(&(id, *device));
+        (standings.is_unreachable(id, device) || is_needed) && is_former_member(group, device)
     };
     if group.in_sync.len() + rest >= replicas {
         // Lost members can be removed. If enough members are in sync, so can stale ones.
@@ -364,7 +366,8 @@ fn lost_member_of_degraded_quorum(
 /// move is cancelled and `device` removed.
 fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
     let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
-    is_target && group.in_sync.len() + group.joining.len() + group.stale.len() > usize::from(volume.replicas)
+    let listed = group.in_sync.len() + group.joining.len() + group.stale.len();
+    is_target && !group.in_sync.contains(device) && listed > usize::from(volume.replicas)
 }
 
 /// The queue of groups that need a membership change, and the rebuilds in progress that limit how many may start.
@@ -483,7 +486,9 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 let is_back = !view.is_new(now)
                     && view.served_for(&awaited, now).is_some()
                     && !view.is_kept_from_joining(state, id, &awaited, now);
-                if !is_back || !view.may_repair(id, &awaited) || group.moving.is_some() || !has_turn {
+                // A degraded group is being rebuilt, or else `reinstatements` brings the device back.
+                let can_move = group.moving.is_none() && group.in_sync.len() >= usize::from(volume.replicas);
+                if !is_back || !view.may_repair(id, &awaited) || !can_move || !has_turn {
                     continue;
                 }
                 // A holder lets a device join a complete group only as the destination of a move.

@@ -20,6 +20,7 @@ use super::observations::Observations;
 use crate::limits::{DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS, REINSTATE_AFTER_MS};
 use crate::state::command::{Command, MoveMember};
 use crate::state::model::{Group, MovePurpose, State, Volume};
+use crate::state::placement::{is_crowded_out, shares_domain};
 
 /// The cause of a move that puts a late replica back into its group.
 const REINSTATEMENT_CAUSE: &str = "the volume has corrupt blocks, and the target device may have intact copies of them";
@@ -30,6 +31,7 @@ impl Observations {
     pub fn is_unneeded(&mut self, state: &State, id: GroupId, device: &DeviceId, last: Epoch, now: Time) -> bool {
         self.usage.record_listed(state, id, device);
         if !state.may_drop_replica(id, device, last) {
+            self.note_crowded_out(state, id, device);
             return state.is_deleted(id.volume);
         }
         let has_config = self.quorum_has_config(state, id);
@@ -44,6 +46,22 @@ impl Observations {
             || self.is_damage_reported(state, id, device);
         let is_compared = is_verified && !have_all_lost_writes(state, id);
         has_config && is_compared && self.late.get(&(id, *device)) == Some(&false)
+    }
+
+    /// Records the old replica on `device` if the degraded group `id` has damage, and a member has taken the device's
+    /// place in its failure domain. Such a device is no spare for the missing replica, so only a move brings it back.
+    fn note_crowded_out(&mut self, state: &State, id: GroupId, device: &DeviceId) {
+        let Some((volume, group)) = state.volumes().get(&id.volume).zip(state.groups().get(&id)) else {
+            return;
+        };
+        if !is_complete(volume, group)
+            && group.listed_devices().all(|listed| listed != device)
+            && shares_domain(state, volume, device, &group.in_sync)
+            && self.is_damage_reported(state, id, device)
+            && self.late.len() < LATE_COPIES_MAX
+        {
+            self.late.entry((id, *device)).or_insert(true);
+        }
     }
 
     /// Keeps the replica that `device` has just handed over to the only member of group `id`. A drain would otherwise
@@ -96,7 +114,11 @@ impl Observations {
                 } else if state.is_draining(device) && self.fails_to_rejoin(id, device) {
                     // The drain would never end. Rule 74 keeps the device's data.
                     self.late.remove(&(id, *device));
-                } else if (is_complete || state.is_draining(device)) && !self.is_up_but_full(state, device, now) {
+                } else if (is_complete
+                    || state.is_draining(device)
+                    || is_crowded_out(state, id, device, &group.in_sync))
+                    && !self.is_up_but_full(state, device, now)
+                {
                     self.late.entry((id, *device)).or_insert(true);
                 }
             }
@@ -294,8 +316,8 @@ fn is_complete(volume: &Volume, group: &Group) -> bool {
 /// Whether `device`, which is not in sync, must stay listed in group `id` when a spare takes its place (rules FD17 and
 /// FD18).
 ///
-/// That is so if the device is up but unreachable or full, and may have the only good copy of a block. With two
-/// replicas, that is not known before the other one has been copied.
+/// That is so if the device is unreachable, is full or has lost its place in its failure domain, and may have the only
+/// good copy of a block. With two replicas, that is not known before the other one has been copied.
 pub(super) fn stays_listed(
     state: &State,
     view: &Observations,
@@ -307,7 +329,7 @@ pub(super) fn stays_listed(
     let has_single_source = is_former_member(group, device) && state.volumes()[&id.volume].desired_replicas() <= 2;
     !group.in_sync.contains(device)
         && may_rejoin(state, standings, id, device)
-        && view.is_kept_from_joining(state, id, device, now)
+        && (view.is_kept_from_joining(state, id, device, now) || is_crowded_out(state, id, device, &group.in_sync))
         && (view.may_repair(id, device) || has_single_source)
 }
 
@@ -315,13 +337,13 @@ fn may_rejoin(state: &State, standings: &AvailabilityMap, id: GroupId, device: &
     !standings.is_lost(device) && !state.may_be_newer(id, device) && !state.is_barred_by_late_writes(id, device)
 }
 
-/// Returns the move that puts the ejected member `device` back into group `id`, which is complete without it.
-/// It takes the place of the member `lost`, if there is one. Returns `None` if it can't take the place of any member.
+/// Returns the move that puts the former member `device` back into group `id`. It takes the place of the member
+/// `leaving`, or of any member if that is `None`. Returns `None` if it can't take that place.
 pub(super) fn move_back(
     state: &State,
     (id, group): (GroupId, &Group),
     device: DeviceId,
-    lost: Option<DeviceId>,
+    leaving: Option<DeviceId>,
 ) -> Option<Command> {
     let volume = &state.volumes()[&id.volume];
     let mut unlisted = group.clone();
@@ -330,7 +352,7 @@ pub(super) fn move_back(
         .in_sync
         .iter()
         .copied()
-        .filter(|it| lost.is_none_or(|lost| lost == *it));
+        .filter(|it| leaving.is_none_or(|leaving| leaving == *it));
     let from = members.find(|from| {
         let mut without = unlisted.clone();
         without.in_sync.retain(|it| it != from);
@@ -377,6 +399,14 @@ pub(super) fn reinstatements(
     let is_lasting = |since: &Time| now.saturating_since(*since) >= Duration::from_millis(REINSTATE_AFTER_MS);
     let lasting = view.damaged_since.iter().filter(|(_, since)| is_lasting(since));
     let ids: BTreeSet<&GroupId> = lasting.map(|(id, _)| id).collect();
+    for (id, volume, group) in state.resolve(ids.iter().copied()) {
+        if load.moving < DRAINS_MAX
+            && let Some(command) = move_back_into_degraded(state, view, standings, (id, volume, group), now)
+        {
+            load.moving += 1;
+            commands.push(command);
+        }
+    }
     for (id, _, group) in healthy_groups(state, standings, ids) {
         if load.moving >= DRAINS_MAX {
             break;
@@ -393,4 +423,35 @@ pub(super) fn reinstatements(
         commands.extend(chosen.map(|places| begin(load, id, group, places, reason)));
     }
     commands
+}
+
+/// Returns the move that puts a former member back into the degraded group `id`, in place of the member that has taken
+/// its place in its failure domain. The group's lost blocks would otherwise wait for a spare in another domain.
+fn move_back_into_degraded(
+    state: &State,
+    view: &Observations,
+    standings: &AvailabilityMap,
+    (id, volume, group): (GroupId, &Volume, &Group),
+    now: Time,
+) -> Option<Command> {
+    if group.in_sync.len() >= usize::from(volume.replicas) || !group.joining.is_empty() || group.moving.is_some() {
+        return None;
+    }
+    let from_first = view.late.range((id, DeviceId::default())..).map(|(key, _)| key);
+    let of_group = from_first.take_while(|(of, _)| *of == id).map(|(_, device)| device);
+    let mut returned = of_group.filter(|device| {
+        view.may_repair(id, device)
+            && view.served_for(device, now).is_some()
+            && !view.is_kept_from_joining(state, id, device, now)
+            && may_rejoin(state, standings, id, device)
+            && !group.in_sync.contains(device)
+            && !group.rebuilding.contains(device)
+    });
+    returned.find_map(|device| {
+        let mut members = group.in_sync.iter().copied();
+        let from = members.find(|member| shares_domain(state, volume, device, &[*member]))?;
+        // The move could otherwise end with these two as the only members.
+        let are_others_up = group.in_sync.iter().all(|it| *it == from || standings.is_up(it));
+        are_others_up.then(|| move_back(state, (id, group), *device, Some(from)))?
+    })
 }

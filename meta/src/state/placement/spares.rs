@@ -6,7 +6,7 @@ use cairn_proto::ids::{DeviceId, Generation, GroupId, VolumeId};
 
 use super::{Obstacle, Obstacles, PlacementRule, Site, devices_from_random, load};
 use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT_SAMPLE};
-use crate::state::model::{Device, DeviceState, Group, State};
+use crate::state::model::{Device, DeviceState, Group, State, Volume};
 use crate::state::nodes::space::{Fullness, percent};
 
 /// A condition on a replica of a group on a device.
@@ -533,19 +533,18 @@ pub(crate) fn is_apart(
 /// That is so only if the group lists enough other devices. If it does not, the two replicas were placed before their
 /// devices came to share a failure domain, and one replica less would not be safer than it was before.
 pub(crate) fn is_crowded_out(state: &State, id: GroupId, device: &DeviceId, members: &[DeviceId]) -> bool {
-    let (group, replicas) = (
-        &state.groups[&id],
-        usize::from(state.volumes[&id.volume].desired_replicas()),
-    );
+    let (group, volume) = (&state.groups[&id], &state.volumes[&id.volume]);
+    let replicas = usize::from(volume.desired_replicas());
     let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device);
     let has_excess = group.in_sync.len() + group.joining.len() + group.stale.len() > replicas;
     (replicas > 2 && group.in_sync.len() < replicas && has_excess && !is_target && !group.rescue.contains(device))
-        && shares_domain(state, id, device, members)
+        && shares_domain(state, volume, device, members)
 }
 
-/// Returns whether `device` is in the same failure domain as another one of `members`, which belong to group `id`.
-pub(crate) fn shares_domain(state: &State, id: GroupId, device: &DeviceId, members: &[DeviceId]) -> bool {
-    let spread = PlacementRule::of(state, id.volume).spread;
+/// Returns whether `device` is in the same failure domain as another one of `members`, which belong to a group of
+/// `volume`.
+pub(crate) fn shares_domain(state: &State, volume: &Volume, device: &DeviceId, members: &[DeviceId]) -> bool {
+    let spread = PlacementRule::on(state, volume, None).spread;
     let domain_of = |device: &DeviceId| Site::of(state, device).map(|site| site.domain(spread));
     let own = domain_of(device);
     own.is_some()

@@ -318,10 +318,10 @@ impl State {
             }
         }
         let is_filled = |device: &DeviceId| joining.contains(device) || stale.contains(device);
-        let has_taken = |device: &DeviceId| in_sync.len() > volume.replicas.into() && in_sync.contains(device);
-        let moving = old
-            .moving
-            .filter(|it| in_sync.contains(&it.from) && (is_filled(&it.to) || has_taken(&it.to)));
+        let moving = old.moving.filter(|it| {
+            in_sync.contains(&it.from)
+                && (is_filled(&it.to) || self.must_source_leave(volume, &in_sync, it.from, it.to))
+        });
         let write_quorum = volume.lowered_from.map_or(volume.write_quorum, |it| it.write_quorum);
         let group = Group {
             epoch: Epoch(old.epoch.0 + u64::from(RECOVERY_STEP)),

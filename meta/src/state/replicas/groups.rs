@@ -12,6 +12,7 @@ use crate::limits::{CHANGES_MAX, STALE_MAX};
 use crate::state::command::{ConfigureGroups, GroupChange};
 use crate::state::events::{Event, EventCause, EventDetails, EventKind};
 use crate::state::model::{DeviceState, Group, Move, State, Volume};
+use crate::state::placement::{is_crowded_out, shares_domain};
 use crate::state::{Outcome, Refusal};
 
 impl State {
@@ -155,7 +156,7 @@ impl State {
             ));
         }
         self.check_sets(id, volume, now, &in_sync, &joining)?;
-        let group = next_config(now, volume, in_sync, joining);
+        let group = next_config(self, now, volume, in_sync, joining);
         for (kind, device) in member_changes(now, &group) {
             let cause = change.cause.clone();
             moves.entry((kind, device, cause)).or_default().push(change.index);
@@ -174,9 +175,26 @@ impl State {
         let now = &self.groups[&id];
         if now.joining.contains(&device) {
             let joining = Vec::from_iter(now.joining.iter().copied().filter(|it| *it != device));
-            let group = next_config(now, &self.volumes[&id.volume], now.in_sync.clone(), joining);
+            let group = next_config(self, now, &self.volumes[&id.volume], now.in_sync.clone(), joining);
             self.put_group(id, group);
         }
+    }
+
+    /// Whether the target `to` of a move is among `in_sync`, and its source `from` has yet to be ejected (rule 35).
+    ///
+    /// That is so if the group has a surplus member, or if it can do without one of two members in the same failure
+    /// domain. These two alone could otherwise acknowledge writes, in a group that looks complete.
+    pub(in crate::state) fn must_source_leave(
+        &self,
+        volume: &Volume,
+        in_sync: &[DeviceId],
+        from: DeviceId,
+        to: DeviceId,
+    ) -> bool {
+        let has_surplus = in_sync.len() > usize::from(volume.desired_replicas());
+        let is_crowded =
+            || in_sync.len() > usize::from(volume.write_quorum) && shares_domain(self, volume, &from, &[to]);
+        in_sync.contains(&to) && (has_surplus || is_crowded())
     }
 
     fn check_sets(
@@ -230,7 +248,7 @@ impl State {
                         self.describe_device(device)
                     ));
                 }
-                Some(_) if crate::state::placement::is_crowded_out(self, id, device, &all) => {
+                Some(_) if is_crowded_out(self, id, device, &all) => {
                     return refuse(format!(
                         "{} cannot join the group: another replica has taken its place in its failure domain",
                         self.describe_device(device)
@@ -286,7 +304,7 @@ fn member_changes(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
 /// Builds the group configuration that succeeds `now`, given the new `in_sync` and `joining` sets. Increments the
 /// epoch, and updates the list of out-of-sync members, the rescue set (the last in-sync set that had a write quorum)
 /// and any replica move in progress.
-fn next_config(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
+fn next_config(state: &State, now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
     let quorum = usize::from(volume.write_quorum);
     let is_member = |device: &DeviceId| in_sync.contains(device) || joining.contains(device);
     // Rule 20: remember the last in-sync set that had a write quorum until the group has a quorum again.
@@ -315,11 +333,9 @@ fn next_config(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Ve
     rebuilding.retain(|device| joining.contains(device) || stale.contains(device));
     // If the old member was still needed when the new one became in sync, the move stays open. The old member is
     // ejected once there are enough others.
-    let has_surplus = in_sync.len() > usize::from(volume.desired_replicas());
     let is_open = |moving: &Move| {
         let waits = joining.contains(&moving.to) || stale.contains(&moving.to);
-        let has_taken = has_surplus && in_sync.contains(&moving.to);
-        in_sync.contains(&moving.from) && (waits || has_taken)
+        in_sync.contains(&moving.from) && (waits || state.must_source_leave(volume, &in_sync, moving.from, moving.to))
     };
     Group {
         epoch: Epoch(now.epoch.0 + 1),

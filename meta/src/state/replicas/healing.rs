@@ -203,8 +203,13 @@ impl State {
         if !now.in_sync.contains(&from) {
             return refuse("only an in-sync replica can be moved to another device");
         }
-        // A member that the write quorum needs can't be ejected, so only a move can replace it.
-        let is_needed = command.purpose == MovePurpose::Safety && now.in_sync.len() <= volume.quorums().in_sync_min();
+        let is_needed = match command.purpose {
+            // A member that the write quorum needs can't be ejected, so only a move can replace it.
+            MovePurpose::Safety => now.in_sync.len() <= volume.quorums().in_sync_min(),
+            // A device can't join beside a member of its own failure domain, so only a move can bring it back.
+            MovePurpose::Reinstatement => placement::shares_domain(self, volume, &to, &[from]),
+            _ => false,
+        };
         if (now.in_sync.len() < usize::from(volume.replicas) && !is_needed) || now.moving.is_some() {
             return refuse("cannot move a replica while the group is degraded or another move is in progress");
         }

@@ -12,6 +12,7 @@ use crate::frame::Class;
 use crate::planted::Planted;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::Member;
+use crate::replication::config::Move;
 use crate::replication::limits::{HANG_MAX, INDEX_LOSS_REPORT_VALID};
 use crate::time::Time;
 
@@ -250,10 +251,13 @@ impl Group {
         replica.joined && replica.is_complete() && !replica.behind && !self.is_unhealthy(cx, slot)
     }
 
-    /// Returns true if there are more in-sync members than the replication factor. This happens when the source of a
-    /// replica move was still needed, because another member was unavailable (rule 35).
+    /// Returns true if there are more in-sync members than the replication factor, or if both ends of an open replica
+    /// move are in sync. This happens when the source was still needed, because another member was unavailable (rule
+    /// 35).
     pub(super) fn has_surplus(&self, cx: &Context) -> bool {
+        let has_moved = |moving: Move| self.config.in_sync.contains(&moving.to);
         self.in_sync.len() > usize::from(cx.settings.replicas)
+            || (self.config.moving.is_some_and(has_moved) && self.in_sync.len() > cx.settings.quorums.in_sync_min())
     }
 
     /// Chooses the surplus member to eject: the source of the replica move if known, otherwise the last in-sync member.

@@ -118,6 +118,19 @@ fn outgoing_member_stays_while_another_member_is_lost() {
     gives_its_place(&mut world, 0);
 }
 
+/// The metadata servers keep such a move open if its source and its target share a failure domain.
+#[test]
+fn source_of_an_open_move_leaves_although_the_group_has_no_surplus() {
+    let mut world = World::new(1, Faults::default(), usual());
+    let [from, to] = [1, 2].map(|d| world.devices[d].id);
+    for config in &mut world.meta.configs {
+        config.moving = Some(Move { from, to });
+    }
+    let h = world.attach();
+    (0..3).for_each(|d| world.connect(h, d));
+    gives_its_place(&mut world, h);
+}
+
 #[test]
 fn next_holder_removes_the_member_that_was_being_replaced() {
     let mut world = with_one_too_many();

@@ -1,6 +1,6 @@
 //! Devices that come back when their place is taken, and may have what all others have lost.
 
-use super::moving::put_on_one_host;
+use super::moving::{degraded_group_that_loses_its_quorum, put_on_one_host};
 use super::*;
 use crate::leader::retention::ViewBytes;
 
@@ -191,20 +191,69 @@ fn full_former_member_of_a_damaged_volume_stays_listed_beside_its_replacement() 
     assert_eq!(story.group().stale, []);
 }
 
-#[test]
-fn full_former_member_of_a_damaged_volume_is_replaced_within_its_host_and_may_not_rejoin_beside_the_spare() {
+/// The volume has damage, and its former member 3 is full. Device 4 of the same host is the spare. Device 5 is on the
+/// host of device `neighbour`.
+fn with_spare_beside_full_former_member(neighbour: u8) -> Story {
     let mut story = Story::new();
     put_on_one_host(&mut story, "a", [3, 4]);
-    put_on_one_host(&mut story, "b", [2, 5]);
+    put_on_one_host(&mut story, if neighbour == 3 { "a" } else { "b" }, [neighbour, 5]);
     story.attach(1, false);
     story.configure(&[1, 2], &[]);
     damage(&mut story, true);
     story.fixture.apply(Story::uses(3, 1024 * GIB)).unwrap();
     story.pass_with(None, 20);
     assert_eq!(story.group().stale, [device(3), device(4)]);
+    story
+}
+
+#[test]
+fn full_former_member_of_a_damaged_volume_may_not_rejoin_beside_the_spare_of_its_host() {
+    let mut story = with_spare_beside_full_former_member(2);
     story.configure(&[1, 2], &[4]);
     let refusal = story.try_configure(&[1, 2], &[3, 4]).expect("both are on one host");
     assert!(refusal.message.contains("failure domain"), "{refusal:?}");
+}
+
+#[test]
+fn full_spare_beside_a_full_former_member_is_replaced_by_a_third_device_of_their_host() {
+    let mut story = with_spare_beside_full_former_member(3);
+    story.fixture.apply(Story::uses(4, 1024 * GIB)).unwrap();
+    story.pass_with(None, 5);
+    assert_eq!(story.group().stale, [device(3), device(5)]);
+}
+
+#[test]
+fn former_member_that_has_room_again_takes_the_place_of_its_spare_in_a_degraded_group() {
+    let mut story = with_spare_beside_full_former_member(2);
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.dies(2);
+    story.configure(&[1, 4], &[]);
+    story.fixture.apply(Story::uses(3, GIB)).unwrap();
+    story.pass_with(None, 6);
+    let moving = story.group().moving.expect("3 may have the lost blocks");
+    assert_eq!((moving.from, moving.to), (device(4), device(3)));
+}
+
+#[test]
+fn replaced_device_that_returns_to_a_degraded_group_with_damage_takes_the_place_of_its_spare_once() {
+    let mut story = degraded_group_that_loses_its_quorum();
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 4], &[]);
+    damage(&mut story, true);
+    story.pass_with(None, 5);
+    story.alive.push(2);
+    story.pass_with(None, 1);
+    assert!(!drops(&mut story, 2));
+    story.pass_with(None, 6);
+    let moving = story.group().moving.expect("2 may have the lost blocks");
+    assert_eq!((moving.from, moving.to), (device(4), device(2)));
+    story.configure(&[1, 4], &[2]);
+    story.configure(&[1, 2], &[]);
+    story.pass_with(None, 5);
+    assert!(!drops(&mut story, 4));
+    story.pass_with(None, 30);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
 }
 
 /// Returns the cluster at the moment at which a move from device 3 to device 4 has completed.

@@ -247,7 +247,7 @@ fn two_lost_devices_of_one_host_are_replaced_by_a_third_device_of_that_host() {
 
 /// Device 3 is lost and ejected, and no host is free for its replica. Then device 2 is lost too, which blocks writes.
 /// Only device 4 is left, on the host of device 2.
-fn degraded_group_that_loses_its_quorum() -> Story {
+pub(super) fn degraded_group_that_loses_its_quorum() -> Story {
     let mut story = Story::new();
     put_on_one_host(&mut story, "a", [2, 4]);
     put_on_one_host(&mut story, "b", [3, 5]);
@@ -269,6 +269,8 @@ fn lost_member_that_blocks_a_degraded_group_is_replaced_within_its_failure_domai
     assert_eq!((moving.from, moving.to), (device(2), device(4)));
     story.configure(&[1, 2], &[4]);
     story.configure(&[1, 2, 4], &[]);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().moving, Some(moving), "2 must still leave");
     story.configure(&[1, 4], &[]);
     assert!(story.try_configure(&[1, 4], &[2]).is_some(), "2 and 4 are on one host");
     story.pass_with(None, 5);
@@ -276,6 +278,16 @@ fn lost_member_that_blocks_a_degraded_group_is_replaced_within_its_failure_domai
     story.alive.push(5);
     story.pass_with(None, 20);
     assert_eq!(story.group().stale, [device(5)]);
+}
+
+#[test]
+fn move_whose_target_is_in_sync_is_not_cancelled_if_that_becomes_full() {
+    let mut story = degraded_group_that_loses_its_quorum();
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.fixture.apply(Story::uses(4, 1024 * GIB)).unwrap();
+    story.pass_with(None, 5);
+    assert!(story.group().moving.is_some());
 }
 
 #[test]

@@ -70,7 +70,7 @@ impl State {
             self.log_volume_event(id, time_ms, details);
         }
         for (group_id, group) in self.remove_groups(id) {
-            let group = adjusted(&group, &self.volumes[&id], false);
+            let group = adjusted(self, &group, &self.volumes[&id], false);
             self.put_group(group_id, group);
         }
     }

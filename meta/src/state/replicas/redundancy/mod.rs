@@ -439,7 +439,7 @@ impl State {
         volume.replica_change = change;
         let has_other_quorum = self.volumes[&id].quorums().write_quorum != former_quorum;
         for (group_id, old) in self.remove_groups(id) {
-            let mut group = adjusted(&old, &self.volumes[&id], lowers_members);
+            let mut group = adjusted(self, &old, &self.volumes[&id], lowers_members);
             // A new epoch makes probes start over with the new quorum (rule RC5).
             if has_other_quorum || group != old {
                 group.epoch = Epoch(old.epoch.0 + 1);
@@ -477,15 +477,16 @@ impl Group {
 
 /// Returns `group` without the entries that the redundancy of `volume` has made pointless. Keeps the in-sync set.
 /// `is_lowered` says that this step has lowered the number of members.
-fn adjusted(group: &Group, volume: &Volume, is_lowered: bool) -> Group {
+fn adjusted(state: &State, group: &Group, volume: &Volume, is_lowered: bool) -> Group {
     let mut next = group.clone();
     let desired = usize::from(volume.desired_replicas());
     if next.in_sync.len() >= usize::from(volume.write_quorum) {
         next.rescue.clear();
     }
-    // The source of a finished move is no longer surplus, so it stays.
-    let has_surplus = next.in_sync.len() > desired;
-    next.moving.take_if(|it| group.in_sync.contains(&it.to) && !has_surplus);
+    // The source of a finished move stays if it is no longer surplus, and has a failure domain to itself.
+    let in_sync = &group.in_sync;
+    next.moving
+        .take_if(|it| in_sync.contains(&it.to) && !state.must_source_leave(volume, in_sync, it.from, it.to));
     if next.in_sync.len() >= desired && next.moving.is_none() {
         let unneeded = std::mem::take(&mut next.rebuilding);
         // Only in-sync members were verified, so no other may be admitted and then stay in their place (rule RC6).

@@ -80,7 +80,7 @@ impl State {
             verification: Some(volume.revision),
         });
         for (group_id, group) in self.remove_groups(id) {
-            let group = adjusted(&group, &self.volumes[&id], false);
+            let group = adjusted(self, &group, &self.volumes[&id], false);
             self.put_group(group_id, group);
         }
     }

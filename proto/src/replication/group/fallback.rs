@@ -29,6 +29,8 @@ pub(super) enum Fallback {
     #[default]
     NotTried,
     Running(Box<Attempt>),
+    /// The last attempt has ended at this time, because a device was too busy for it.
+    Postponed(Time),
     /// The last attempt has ended at this time, without all blocks.
     Failed(Time),
 }
@@ -46,6 +48,8 @@ pub(super) struct Attempt {
     others: SlotMask,
     /// True if a device that may have the block has failed its request, so that its version is unknown.
     is_incomplete: bool,
+    /// True if a device has rejected the request for a reason that is likely to pass.
+    has_busy_device: bool,
     /// The copies that have arrived, for each block of the read.
     copies: Vec<Vec<BlockCopy>>,
 }
@@ -75,7 +79,8 @@ impl Group {
                 self.start_fallback(cx, read, true);
                 false
             }
-            Fallback::NotTried => self.start_fallback(cx, read, false),
+            Fallback::Postponed(at) if cx.now < *at + cx.limits.retry_pause => true,
+            Fallback::NotTried | Fallback::Postponed(_) => self.start_fallback(cx, read, false),
         }
     }
 
@@ -104,6 +109,7 @@ impl Group {
             members: members.iter().map(|slot| (slot, self.held(cx, slot, range))).collect(),
             others,
             is_incomplete: false,
+            has_busy_device: false,
             copies: blocks_of(range).map(|_| Vec::new()).collect(),
         };
         self.io.reads.get_mut(&read).expect("it was there").fallback = Fallback::Running(Box::new(attempt));
@@ -156,6 +162,7 @@ impl Group {
         };
         let held = attempt.members.remove(&slot);
         attempt.others.remove(slot);
+        attempt.has_busy_device |= matches!(response, Some(FallbackResponse::Busy));
         match response {
             Some(FallbackResponse::Blocks(response)) if response.blocks.len() == range.count() as usize => {
                 let copies = copies_in(cx, range, &response, held.as_deref());
@@ -198,8 +205,12 @@ impl Group {
         if found.is_none() && !(attempt.members.is_empty() && attempt.others.is_empty()) {
             return;
         }
+        let may_postpone = attempt.has_busy_device && cx.waited(state.submitted_at) < cx.limits.source_timeout;
         let state = self.io.reads.get_mut(&read).expect("it was there");
-        state.fallback = Fallback::Failed(cx.now);
+        state.fallback = match may_postpone {
+            true => Fallback::Postponed(cx.now),
+            false => Fallback::Failed(cx.now),
+        };
         match found {
             Some(found) => {
                 state.result = Some(Ok(Outcome::Read(found)));
@@ -239,6 +250,8 @@ pub(super) enum FallbackResponse {
     Blocks(ReadResponse),
     /// The device has no replica of the group, such as a spare that has not joined yet.
     NoReplica,
+    /// The device can't serve the request now, for example because it has too many in flight.
+    Busy,
 }
 
 /// Verifies the blocks of `response`, and returns one copy for each. `held` is `None` unless the response comes from an

@@ -228,7 +228,8 @@ impl Group {
             GroupQuery::TrialRead { ticket } => cx.members[m].end_trial_read(ticket, None),
             GroupQuery::EarlyRead { read } => self.handle_early_response(cx, read, slot, None),
             GroupQuery::FallbackRead { read, attempt } => {
-                self.handle_fallback_response(cx, (read, attempt), slot, None)
+                let response = matches!(failure, ReadFailure::RetryLater).then_some(FallbackResponse::Busy);
+                self.handle_fallback_response(cx, (read, attempt), slot, response)
             }
             // The next health check repeats it.
             GroupQuery::Recheck => {}

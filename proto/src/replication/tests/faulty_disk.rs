@@ -716,6 +716,23 @@ fn lost_block_is_read_from_a_former_member_that_returns_after_the_wait_has_ended
     world.history.check().unwrap();
 }
 
+#[test]
+fn read_of_a_lost_block_outlasts_a_busy_moment_of_the_former_member_that_has_it() {
+    let mut world = good_copy_reboots(Planted::Nothing);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    world.end_wait(0);
+    world.run_until("the read has failed", |world| world.is_idle(0));
+    come_back_full(&mut world);
+    run_for(&mut world, usual().health_interval);
+    world.devices[B].is_busy = true;
+    world.read(0, range(BLOCK, 1));
+    run_for(&mut world, usual().source_timeout / 4);
+    world.devices[B].is_busy = false;
+    world.run_until("read", |world| world.is_idle(0));
+    assert_eq!(world.results.get("damaged"), Some(&1));
+    world.history.check().unwrap();
+}
+
 /// c is ejected and full. It has an older version of a block that is then damaged on a and b.
 fn former_member_has_older_version(planted: Planted) -> World {
     let mut world = written(planted);

@@ -34,6 +34,8 @@ pub(super) struct Device {
     pub(super) unlisted: bool,
     /// It rejects reads, as it does for blocks whose part of the index is unreadable.
     pub(super) rejects_reads: bool,
+    /// It rejects reads, because it has too many requests in flight.
+    pub(super) is_busy: bool,
     pub(super) seal: Generation,
     pub(super) groups: Vec<GroupIndex>,
     pub(super) blocks: BTreeMap<(ChunkIndex, Layer, u32), Held>,
@@ -72,6 +74,7 @@ impl Device {
             full: false,
             unlisted: false,
             rejects_reads: false,
+            is_busy: false,
             seal: Generation::NONE,
             groups: Vec::new(),
             blocks: BTreeMap::new(),
@@ -329,6 +332,7 @@ impl Device {
                 self.copy_hole(hole);
                 Ok(durable(self.commit))
             }
+            Message::Read(_) if self.is_busy => Err(FailureKind::TooManyInFlight),
             Message::Read(_) if self.rejects_reads => Err(FailureKind::Unreadable),
             Message::Read(read) if read.layer != Layer::HEAD => Ok(self.read(read)),
             Message::Read(read) if !self.groups.contains(&read.group) => Err(FailureKind::NoReplica),

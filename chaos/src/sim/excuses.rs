@@ -132,20 +132,29 @@ excuses! {
         name: "damage-unread",
         what: "a damaged index page on the faulty disk, of which its store does not know",
         when: "to the end of a seed without scrub",
-        reason: Reason::Contradiction("Nothing has read that page since the fault."),
+        reason: Reason::Guide {
+            page: "operate/maintenance.md",
+            quote: "Each node checks all its data against the checksums [once a week]",
+        },
     };
     COPY_HARMED = Excuse {
         name: "copy-harmed",
         what: "a write or a seal that the faulty device lacks, because a fault has hit that block, the part of the index \
                that lists it, the device's log, or another block of the same write, which is then in doubt",
         when: "at the acknowledgement. All other devices of the quorum must have it",
-        reason: Reason::Contradiction("The fault has taken it from that device."),
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "A disk may corrupt a block or lose writes while another replica is down.",
+        },
     };
     MEMBER_DESTROYED = Excuse {
         name: "member-destroyed",
         what: "a write or a seal that is on one device too few",
         when: "while a destroyed device is still an in-sync member of a group of the volume",
-        reason: Reason::Contradiction("The fault has taken it from that device."),
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "| one disk, or one storage node | continue | is rebuilt if there is a spare device |",
+        },
     };
     NO_SPACE = Excuse {
         name: "no-space",

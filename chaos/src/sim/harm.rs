@@ -127,11 +127,17 @@ impl World {
 
     /// Whether the corrupting device has damaged what may be the newest content of one of these blocks.
     pub(super) fn is_newest_corrupted(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
-        let is_newest = |content: &Content| {
+        self.newest_corrupted(volume, blocks.clone()).next().is_some()
+    }
+
+    /// Iterates over the contents of `blocks` that the corrupting device has damaged, and that may be the newest ones.
+    pub(super) fn newest_corrupted(&self, volume: VolumeId, blocks: Range<u64>) -> impl Iterator<Item = &Content> {
+        let is_newest = move |content: &&Content| {
             let is_current = |writer: &OpNumber| !self.history.is_replaced(*writer, volume, content.block);
             content.volume == volume && blocks.contains(&content.block) && content.writers.iter().any(is_current)
         };
-        self.options.rot && self.disks[usize::from(self.victim())].harmed.iter().any(is_newest)
+        let harmed = self.disks[usize::from(self.victim())].harmed.iter();
+        harmed.filter(|_| self.options.rot).filter(is_newest)
     }
 
     /// Whether these blocks of a volume that can run on one replica may have their only copy on a device that fails or

@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use cairn_meta::state::State;
 use cairn_meta::state::events::EventDetails;
-use cairn_proto::ids::{DeviceUuid, GroupId, VolumeId};
+use cairn_proto::ids::{ChunkIndex, DeviceUuid, GroupId, VolumeId};
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+use cairn_proto::units::BlockRange;
 
 use super::excuses::Excuse;
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::OpNumber;
+use crate::checker::pattern::{Content, content_of};
 
 /// Virtual time in which a replaced device that has returned must be a member again, and supply its blocks.
 const REINSTATE_BOUND: Duration = Duration::from_secs(30);
@@ -23,9 +26,29 @@ impl World {
     pub(super) fn awaits_late_replica(&self, number: OpNumber) -> bool {
         let op = self.history.op(number);
         op.blocks().any(|block| {
-            self.is_newest_corrupted(op.volume, &(block..block + 1))
+            let mut corrupted = self.newest_corrupted(op.volume, block..block + 1);
+            corrupted.any(|content| !self.is_on_steady_member(content))
                 && self.has_replaced_intact_replica(op.volume, block)
         })
+    }
+
+    /// Whether an in-sync member with a sound disk has `content`, and has been running for `REINSTATE_BOUND`.
+    fn is_on_steady_member(&self, content: &Content) -> bool {
+        let group = self.group_at(self.index_of(content.volume), content.block);
+        let blocks_per_chunk = u64::from(BLOCKS_PER_CHUNK);
+        let chunk = ChunkIndex((content.block / blocks_per_chunk) as u32);
+        let range = BlockRange::new(chunk, (content.block % blocks_per_chunk) as u32, 1).expect("one block of a chunk");
+        let is_steady = |node: &u8| {
+            let slot = &self.slots[&Process::Node(*node)];
+            *node != self.victim() && slot.actor.is_some() && slot.started_at + REINSTATE_BOUND <= self.now()
+        };
+        let stored = |node: u8| {
+            let mut opened = self.setup.inspect(node, &self.disks[usize::from(node)]).ok()?;
+            let (_, bytes) = opened.block(group, range).ok()?;
+            content_of(bytes[..].try_into().ok()?)
+        };
+        let members = self.in_sync_nodes(group).into_iter().flatten();
+        members.filter(is_steady).filter_map(stored).any(|it| it == *content)
     }
 
     /// Like [`awaits_late_replica`](Self::awaits_late_replica), for `blocks` of a snapshot of `volume`. A snapshot may

@@ -5,7 +5,6 @@ use cairn_proto::planted::Planted;
 
 use super::*;
 use crate::checker::history::Violation;
-use crate::checker::pattern::content_of;
 use crate::sim::ending::Goal;
 use crate::sim::guest::Plan;
 use crate::sim::nemesis::FaultKind;

@@ -18,13 +18,30 @@ use crate::checker::history::{End, Op, OpKind, Violation};
 
 impl World {
     /// Returns the groups that can no longer be served, each with its remaining in-sync nodes. Only the loss of a
-    /// device during the ejection of another can cause this. Empty while a metadata server is down.
+    /// device before another lost one is ejected can cause this. Empty while a metadata server is down.
     pub(super) fn beyond_help(&self) -> BTreeMap<GroupId, Vec<u8>> {
         if !self.options.race {
-            return BTreeMap::new();
+            return self.groups_on_two_faulty_disks();
         }
         let gone = |node: u8| self.losses.gone.contains(&node);
         self.groups_short_of(gone)
+    }
+
+    /// Returns the groups in which the faulty disk and its replacement were both in sync when the replacement failed
+    /// too, and whose other members are too few for an attachment and for a write quorum (rules 6 and 20).
+    fn groups_on_two_faulty_disks(&self) -> BTreeMap<GroupId, Vec<u8>> {
+        let has_replaced_faulty_disk = !self.options.loss && self.setup.has_renewed();
+        let Some(state) = has_replaced_faulty_disk.then(|| self.newest_state()).flatten() else {
+            return BTreeMap::new();
+        };
+        let groups = self.newest_groups().unwrap_or_default().into_iter();
+        let short = groups.filter_map(|(id, group)| {
+            let quorums = state.volumes().get(&id.volume)?.quorums();
+            let left = Vec::from_iter(group.in_sync.iter().filter_map(|member| self.setup.node_of(member)));
+            let needed = quorums.seal(group.in_sync.len()).min(quorums.in_sync_min());
+            (group.in_sync.len() >= left.len() + 2 && left.len() < needed).then_some((id, left))
+        });
+        short.collect()
     }
 
     fn groups_short_of(&self, is_missing: impl Fn(u8) -> bool) -> BTreeMap<GroupId, Vec<u8>> {
@@ -169,5 +186,47 @@ impl World {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use cairn_api::ProblemCode;
+    use cairn_proto::planted::Planted;
+
+    use super::*;
+    use crate::sim::late_replica::tests::written_cluster;
+
+    #[test]
+    fn group_that_loses_a_disk_and_its_replacement_is_reported_and_keeps_its_writes() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster(2, Planted::Nothing)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let destroy = |world: &mut World, node: u8| {
+            world.kill(Process::Node(node), true);
+            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
+            world.start(Process::Node(node))
+        };
+        let [first, survivor] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+        destroy(&mut world, first)?;
+        let has_substitute = |world: &mut World| world.newest_groups().unwrap()[&group].in_sync.len() == 3;
+        assert!(world.run_until(Duration::from_secs(120), has_substitute)?);
+        assert!(world.beyond_help().is_empty(), "one lost disk excuses nothing");
+
+        // The repair worker must not get to eject the first disk.
+        world.kill(Process::Node(survivor), true);
+        let mut members = world.in_sync_nodes(group).unwrap().into_iter();
+        destroy(&mut world, members.find(|node| *node != survivor).unwrap())?;
+        world.start(Process::Node(survivor))?;
+        world.pass(Duration::from_secs(120))?;
+        assert_eq!(world.beyond_help().get(&group), Some(&vec![survivor]));
+        let (_, status) = world.leader_status().unwrap();
+        let mut codes = status.problems.iter().map(|problem| problem.code.as_str());
+        assert!(codes.any(|code| code == ProblemCode::VolumesUnavailable.as_str()));
+        world.check_survivors()
     }
 }

@@ -134,4 +134,4 @@ fn devices_given_up(state: &State, group: GroupId, includes_down: bool) -> impl 
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

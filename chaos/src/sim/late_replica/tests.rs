@@ -15,7 +15,7 @@ use crate::sim::swarm::Scenario;
 use crate::sim::trace::{Keep, Trace};
 
 /// Returns a cluster with one spare node, in which a volume was written without faults and then released.
-fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
+pub(in crate::sim) fn written_cluster(replicas: u8, planted: Planted) -> Result<World, Violation> {
     written_cluster_with(replicas, planted, |_| {})
 }
 

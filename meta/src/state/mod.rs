@@ -269,8 +269,9 @@ impl State {
                 ));
             }
             let volume = &self.volumes[&id.volume];
-            let can_eject = group.in_sync.len() > usize::from(volume.desired_replicas().min(volume.write_quorum));
-            let is_taken = |device: &DeviceId| can_eject && group.in_sync.contains(device);
+            let has_surplus = group.in_sync.len() > usize::from(volume.desired_replicas());
+            let may_eject = has_surplus || volume.desired_replicas() > volume.write_quorum;
+            let is_taken = |device: &DeviceId| may_eject && group.in_sync.contains(device);
             let is_open = |moving: &model::Move| {
                 group.in_sync.contains(&moving.from) && (is_filled(&moving.to) || is_taken(&moving.to))
             };

@@ -60,12 +60,13 @@ pub(super) fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Ite
 }
 
 impl AvailabilityMap {
-    /// Iterates, starting at `from`, over the replica groups that may need repair: those that are not healthy, have a
-    /// member on an unhealthy device, or have a replica that rejects requests to compare its contents with the other
-    /// replicas.
+    /// Iterates, starting at `from`, over the replica groups that may need repair: those that are not healthy, have an
+    /// open move or a member on an unhealthy device, or have a replica that rejects requests to compare its contents
+    /// with the other replicas.
     pub(super) fn troubled_from<'a>(&'a self, state: &'a State, from: GroupId) -> impl Iterator<Item = GroupId> + 'a {
         let mut lists: Vec<Keys<'a, GroupId>> = vec![
             Box::new(state.unhealthy_groups().range(from..).copied()),
+            Box::new(state.groups_in_transition().range(from..).copied()),
             Box::new(self.refusing.iter().map(|(id, _)| *id).filter(move |id| *id >= from)),
             Box::new(self.unreachable.iter().map(|(id, _)| *id).filter(move |id| *id >= from)),
         ];

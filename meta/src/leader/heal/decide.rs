@@ -645,7 +645,10 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &AvailabilityMap) ->
         return true;
     }
     // A spare has replaced a member that was still needed at the time, so the group has one replica too many.
-    if group.in_sync.len() > replicas && group.in_sync.iter().all(|device| standings.is_up(device)) {
+    let has_moved = group.moving.as_ref().is_some_and(|it| group.in_sync.contains(&it.to));
+    let has_surplus = group.in_sync.len() > replicas
+        || (has_moved && group.in_sync.len() > volume.quorums().write(group.in_sync.len()));
+    if has_surplus && group.in_sync.iter().all(|device| standings.is_up(device)) {
         return true;
     }
     // A lost member must be ejected before a spare can replace it.

@@ -434,7 +434,9 @@ fn move_back_into_degraded(
     (id, volume, group): (GroupId, &Volume, &Group),
     now: Time,
 ) -> Option<Command> {
-    if group.in_sync.len() >= usize::from(volume.replicas) || !group.joining.is_empty() || group.moving.is_some() {
+    // Below its write quorum, the group would keep both devices (rule 35).
+    let is_degraded = (volume.write_quorum.into()..volume.replicas.into()).contains(&group.in_sync.len());
+    if !is_degraded || !group.joining.is_empty() || group.moving.is_some() {
         return None;
     }
     let from_first = view.late.range((id, DeviceId::default())..).map(|(key, _)| key);
@@ -446,6 +448,8 @@ fn move_back_into_degraded(
             && may_rejoin(state, standings, id, device)
             && !group.in_sync.contains(device)
             && !group.rebuilding.contains(device)
+            // A listed device that is not crowded out simply rejoins.
+            && (!group.stale.contains(device) || is_crowded_out(state, id, device, &group.in_sync))
     });
     returned.find_map(|device| {
         let mut members = group.in_sync.iter().copied();

@@ -1,6 +1,6 @@
 //! Decides on moves of healthy replicas. It moves replicas off nodes and devices that an operator drains, and spreads
 //! out replicas that share a failure domain unnecessarily because a device or node was relocated. Both rank below
-//! repairs: nothing here touches a group that lacks a replica.
+//! repairs: neither touches a group that lacks a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -182,8 +182,8 @@ impl State {
 
     /// Whether the target `to` of a move is among `in_sync`, and its source `from` has yet to be ejected (rule 35).
     ///
-    /// That is so if the group has a surplus member, or if it can do without one of two members in the same failure
-    /// domain. These two alone could otherwise acknowledge writes, in a group that looks complete.
+    /// That is so if the group has a surplus member, or if the two share a failure domain and a complete group can do
+    /// without one of them. They alone could otherwise acknowledge writes, in a group that looks complete.
     pub(in crate::state) fn must_source_leave(
         &self,
         volume: &Volume,
@@ -193,7 +193,7 @@ impl State {
     ) -> bool {
         let has_surplus = in_sync.len() > usize::from(volume.desired_replicas());
         let is_crowded =
-            || in_sync.len() > usize::from(volume.write_quorum) && shares_domain(self, volume, &from, &[to]);
+            || volume.desired_replicas() > volume.write_quorum && shares_domain(self, volume, &from, &[to]);
         in_sync.contains(&to) && (has_surplus || is_crowded())
     }
 

@@ -65,7 +65,8 @@ struct BlockCopy {
 
 impl Group {
     /// Starts or continues the fallback for `read`, which has found a block that no in-sync member can read. Returns
-    /// true while its first attempt runs. The read must then neither fail nor be reported as waiting.
+    /// true until an attempt has failed without being postponed. The read must then neither fail nor be reported as
+    /// waiting.
     pub(super) fn advance_fallback(&mut self, cx: &mut Context, read: u64) -> bool {
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
         match &state.fallback {
@@ -250,7 +251,7 @@ pub(super) enum FallbackResponse {
     Blocks(ReadResponse),
     /// The device has no replica of the group, such as a spare that has not joined yet.
     NoReplica,
-    /// The device can't serve the request now, for example because it has too many in flight.
+    /// The request has failed for a reason that may pass, for example because the device has too many in flight.
     Busy,
 }
 

@@ -252,12 +252,13 @@ impl Group {
     }
 
     /// Returns true if there are more in-sync members than the replication factor, or if both ends of an open replica
-    /// move are in sync. This happens when the source was still needed, because another member was unavailable (rule
-    /// 35).
+    /// move are in sync and the write quorum can do without one. This happens when the source was still needed, because
+    /// another member was unavailable (rule 35).
     pub(super) fn has_surplus(&self, cx: &Context) -> bool {
         let has_moved = |moving: Move| self.config.in_sync.contains(&moving.to);
-        self.in_sync.len() > usize::from(cx.settings.replicas)
-            || (self.config.moving.is_some_and(has_moved) && self.in_sync.len() > cx.settings.quorums.in_sync_min())
+        let members = self.in_sync.len();
+        members > usize::from(cx.settings.replicas)
+            || (self.config.moving.is_some_and(has_moved) && members > cx.settings.quorums.write(members))
     }
 
     /// Chooses the surplus member to eject: the source of the replica move if known, otherwise the last in-sync member.

@@ -281,6 +281,24 @@ fn lost_member_that_blocks_a_degraded_group_is_replaced_within_its_failure_domai
 }
 
 #[test]
+fn move_within_a_host_stays_open_while_its_two_devices_are_the_only_members() {
+    let mut story = degraded_group_that_loses_its_quorum();
+    story.alive.push(2);
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.configure(&[2, 4], &[]);
+    story.pass_with(None, 5);
+    story.configure(&[2, 4], &[1]);
+    story.configure(&[1, 2, 4], &[]);
+    assert_eq!(story.group().moving.map(|it| it.from), Some(device(2)));
+
+    // No guest is needed to eject the source.
+    story.detach(true);
+    story.pass_with(None, 5);
+    assert!(story.view.tasks.contains_key(&VolumeId(1)));
+}
+
+#[test]
 fn move_whose_target_is_in_sync_is_not_cancelled_if_that_becomes_full() {
     let mut story = degraded_group_that_loses_its_quorum();
     story.configure(&[1, 2], &[4]);

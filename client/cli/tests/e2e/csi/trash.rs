@@ -60,7 +60,8 @@ fn deleted_claims_are_purged_to_stay_within_the_overcommit_limit() {
     let dev = small_cluster();
     ends(&dev, 0, "setting set on-overcommit refuse");
     let csi = Plugin::controller(&dev, "csi", &[], &[]);
-    let capacity = csi.twice(&cairn_csi::v1::GetCapacityRequest::default());
+    // Two responses may differ, because each report of a device updates the pool's capacity.
+    let capacity = csi.send(&cairn_csi::v1::GetCapacityRequest::default()).unwrap();
     let size = capacity.maximum_volume_size.unwrap() / 3 * 2;
     let large = |name| create(name).but(|it| it.capacity_range = range(size, 0));
     let first = csi.made(&large("first"));

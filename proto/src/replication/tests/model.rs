@@ -338,7 +338,7 @@ impl Device {
             Message::Read(read) if !self.groups.contains(&read.group) => Err(FailureKind::NoReplica),
             Message::Read(read) => Ok(self.read(&Read {
                 layer: self.table.head(),
-                ..read.clone()
+                ..*read
             })),
             Message::Collect(collect) => Ok(self.collect(collect)),
             _ => unreachable!("handled before"),

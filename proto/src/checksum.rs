@@ -49,6 +49,8 @@ pub struct ContentHash(u64);
 
 impl ContentHash {
     /// Hashes `content`. Panics unless it is exactly one block.
+    // `cairn-benches counts` counts the calls of this function, so it must keep its symbol.
+    #[inline(never)]
     pub fn of(content: &[u8]) -> ContentHash {
         assert_eq!(content.len(), BLOCK_BYTES, "a checksum is of one block");
         ContentHash(XxHash3_64::oneshot(content))

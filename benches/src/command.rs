@@ -28,6 +28,9 @@ use cairn_benches::threads::{self, ThreadsOptions};
 use cairn_proto::units::ByteSize;
 use clap::{Parser, Subcommand};
 
+/// Devices in each node by default. Real hosts have more than one.
+const DEVICES: u8 = 2;
+
 /// Measures Cairn beside its peers.
 #[derive(Parser)]
 #[command(name = "cairn-benches")]
@@ -222,6 +225,10 @@ struct FioArguments {
     /// What the files of all targets lie on.
     #[arg(long, value_enum, default_value = "disk")]
     medium: Medium,
+    /// Devices in each of Cairn's nodes. An OSD of Ceph or Vitastor always has one.
+    #[arg(long, default_value_t = DEVICES, value_parser = clap::value_parser!(u8).range(1..=8))]
+    #[arg(conflicts_with = "aged")]
+    devices: u8,
     /// Measure what TLS to the devices costs, and the time of attaching: short for `--targets cairn,cairn-unix`.
     #[arg(long, conflicts_with = "targets")]
     tls: bool,
@@ -357,6 +364,7 @@ fn run_matrix(arguments: FioArguments) -> anyhow::Result<()> {
             (false, true) => Condition::Rebuilding,
             (false, false) => Condition::Healthy,
         },
+        devices: arguments.devices,
         rest: Duration::from_secs(arguments.rest),
         before: arguments.before,
         json: arguments.json,
@@ -376,6 +384,7 @@ fn run_volume(arguments: VolumeArguments) -> anyhow::Result<()> {
         cairn: arguments.cluster.cairn,
         medium: Medium::Disk,
         condition: Condition::Healthy,
+        devices: DEVICES,
         rest: Duration::ZERO,
         before: None,
         json: arguments.json,

@@ -51,6 +51,8 @@ pub struct MatrixOptions {
     pub medium: Medium,
     /// Whether the targets are healthy, aged, or rebuilding a replica.
     pub condition: Condition,
+    /// The devices of each of Cairn's nodes.
+    pub devices: u8,
     /// Idle time between ageing and the first case.
     pub rest: Duration,
     /// Directory of the files; `target/bench` or `/dev/shm` by default.
@@ -241,6 +243,8 @@ impl<'a> Plan<'a> {
             dir: dir.map_err(|error| anyhow!("the directory for the files can't be made: {error}"))?,
             size,
             condition: options.condition,
+            // Only with a single device is it known how full the volume makes it.
+            devices: if is_aged { 1 } else { options.devices },
         };
         Ok(Plan {
             options,
@@ -321,12 +325,12 @@ fn in_turn(up: &[Up], round: u32) -> impl Iterator<Item = &Up> {
 }
 
 /// Writes the whole span, untimed, so that reads never meet holes and overwrites never allocate for the first time.
-/// Then writes a device's capacity at random, so that a target that never writes in place has touched all of its
-/// device. For an aged device, [`age`] does that instead.
+/// Then writes a node's capacity at random, so that a target that never writes in place has touched all of its
+/// devices. For an aged device, [`age`] does that instead.
 fn fill(up: &Up, setup: &Setup) -> anyhow::Result<()> {
     write_untimed(up, setup.size, &IN_ORDER)?;
     if setup.condition != Condition::Aged {
-        let bytes = format!("--io_size={}", setup.device_size().0);
+        let bytes = format!("--io_size={}", setup.device_size().0 * u64::from(setup.devices));
         write_untimed(
             up,
             setup.size,

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use cairn_cli::config::{Config, WriteCache};
+use cairn_cli::config::{Config, DeviceSection, WriteCache};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::Target;
@@ -110,6 +110,8 @@ pub struct Setup {
     pub size: ByteSize,
     /// The condition for which the clusters are laid out.
     pub condition: Condition,
+    /// The devices of each of Cairn's nodes. A node with several takes another path than one with a single device.
+    pub devices: u8,
 }
 
 impl Setup {
@@ -377,17 +379,19 @@ fn bring_up_cairn(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up>
         nodes += 1;
         options = options.args(&["--nodes", &nodes.to_string(), "--rebuild-after", rebuild::REBUILD_AFTER]);
     }
-    check_room(dir, ByteSize(setup.device_size().0 * nodes))?;
+    check_room(dir, ByteSize(setup.device_size().0 * nodes * u64::from(setup.devices)))?;
     let dir = DevDir::new(dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let mut cluster = Dev::start(options, dir)?;
+    add_devices(&mut cluster, setup.devices)?;
     if medium == Medium::Memory {
         stop_flushing(&mut cluster)?;
     }
-    match kind {
-        Kind::CairnEncrypted => create_anew(&cluster, size, "--encrypt")?,
-        Kind::CairnSingle => create_anew(&cluster, size, "--replicas=1")?,
-        _ => {}
-    }
+    let flags: &[&str] = match kind {
+        Kind::CairnEncrypted => &["--encrypt"],
+        Kind::CairnSingle => &["--replicas=1"],
+        _ => &[],
+    };
+    create_anew(&cluster, size, flags)?;
     let mut roles = roles_of(&cluster);
     let mut library = None;
     if kind == Kind::CairnLibrary {
@@ -409,38 +413,62 @@ fn bring_up_cairn(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up>
 
 /// Restarts each node with write cache `none`.
 pub fn stop_flushing(cluster: &mut Dev) -> anyhow::Result<()> {
-    for node in cluster.pids().into_keys().filter(|part| part.starts_with("node")) {
-        let path = cluster.path().join("conf").join(format!("{node}.toml"));
-        let mut config = Config::load(&path)?;
+    reconfigure(cluster, "node", |config| {
         for device in config.node.iter_mut().flat_map(|node| &mut node.devices) {
             device.write_cache = Some(WriteCache::None);
         }
-        fs::write(&path, config.to_toml()).map_err(|error| anyhow!("{}: {error}", path.display()))?;
-        let line = cluster.kill(&node);
-        cluster.restart(&node, &line);
-    }
-    let is_healthy = || {
-        let checked = cluster.cairn(&["status", "--check"]).output();
-        checked.is_ok_and(|checked| checked.status.success())
-    };
-    match wait_until(LISTEN_BOUND, is_healthy) {
-        true => Ok(()),
-        false => Err(anyhow!(
-            "the cluster is not healthy {LISTEN_BOUND:?} after its nodes restarted"
-        )),
-    }
+    })
 }
 
-/// Replaces the cluster's empty volume by one that is created with this flag.
-fn create_anew(cluster: &Dev, size: ByteSize, flag: &str) -> anyhow::Result<()> {
-    let size = size.0.to_string();
-    for args in [
-        ["volume", "delete", VOLUME, "--yes", "--force", "--now"].as_slice(),
-        &["volume", "create", VOLUME, &size, flag],
-    ] {
-        run_cairn(cluster, args)?;
+/// Restarts each node with `count` devices in place of its single one, and waits until all of them are up.
+pub(crate) fn add_devices(cluster: &mut Dev, count: u8) -> anyhow::Result<()> {
+    if count == 1 {
+        return Ok(());
     }
+    let devices_up = |cluster: &Dev| {
+        let listed = rebuild::json(cluster, &["device", "list"]).unwrap_or_default();
+        let devices = listed["devices"].as_array().into_iter().flatten();
+        devices.filter(|device| device["state"] == "up").count()
+    };
+    let wanted = devices_up(cluster) * usize::from(count);
+    ensure!(wanted > 0, "the cluster has no device that is up");
+    reconfigure(cluster, "node", |config| {
+        let Some(node) = &mut config.node else { return };
+        let first = node.devices[0].path.clone();
+        let more = (2..=count).map(|number| first.with_file_name(format!("device-{number}")));
+        node.devices.extend(more.map(DeviceSection::from));
+    })?;
+    ensure!(
+        wait_until(LISTEN_BOUND, || devices_up(cluster) == wanted),
+        "the nodes' new devices are not up after {LISTEN_BOUND:?}"
+    );
     Ok(())
+}
+
+/// Restarts each process whose name begins with `prefix` with a changed configuration, and waits until the cluster is
+/// healthy.
+pub(crate) fn reconfigure(cluster: &mut Dev, prefix: &str, change: impl Fn(&mut Config)) -> anyhow::Result<()> {
+    for part in cluster.pids().into_keys().filter(|part| part.starts_with(prefix)) {
+        let path = cluster.path().join("conf").join(format!("{part}.toml"));
+        let mut config = Config::load(&path)?;
+        change(&mut config);
+        fs::write(&path, config.to_toml()).map_err(|error| anyhow!("{}: {error}", path.display()))?;
+        let line = cluster.kill(&part);
+        cluster.restart(&part, &line);
+    }
+    ensure!(
+        wait_until(LISTEN_BOUND, || run_cairn(cluster, &["status", "--check"]).is_ok()),
+        "the cluster is not healthy {LISTEN_BOUND:?} after a restart"
+    );
+    Ok(())
+}
+
+/// Replaces the cluster's empty volume by one with these flags. The new volume is placed with all devices known, so no
+/// move of it disturbs a measurement.
+pub(crate) fn create_anew(cluster: &Dev, size: ByteSize, flags: &[&str]) -> anyhow::Result<()> {
+    run_cairn(cluster, &["volume", "delete", VOLUME, "--yes", "--force", "--now"])?;
+    let size = size.0.to_string();
+    run_cairn(cluster, &[&["volume", "create", VOLUME, &size], flags].concat())
 }
 
 /// Runs a command against the cluster. The error has what a failed command has printed.

@@ -14,6 +14,8 @@ use cairn_testkit::process::Guarded;
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
 
+use crate::targets::VOLUME;
+
 /// Number of OSDs, each of which has one replica of all data.
 const OSDS: u32 = 3;
 /// Placement groups of the pool, and one of Ceph's own.
@@ -29,8 +31,6 @@ const OSD_BOUND: Duration = Duration::from_secs(20);
 /// Maximum number of starts of an OSD. One occasionally exits at its first start, because the monitor refuses its first
 /// command.
 const OSD_STARTS_MAX: u32 = 5;
-/// The image that is measured.
-const IMAGE: &str = "bench";
 
 /// A running Ceph cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl Ceph {
     pub fn target(&self) -> Target {
         Target::Rbd {
             conf: self.conf(),
-            image: IMAGE.to_string(),
+            image: VOLUME.to_string(),
         }
     }
 
@@ -122,7 +122,8 @@ impl Ceph {
         self.files.path()
     }
 
-    fn conf(&self) -> PathBuf {
+    /// The configuration file for clients.
+    pub fn conf(&self) -> PathBuf {
         self.dir().join("ceph.conf")
     }
 
@@ -237,7 +238,7 @@ impl Ceph {
         self.ceph(&["osd", "pool", "create", "rbd", &groups, &groups])?;
         self.ceph(&["osd", "pool", "application", "enable", "rbd", "rbd"])?;
         let bytes = format!("{}B", self.image);
-        self.run("rbd", &["create", "--size", &bytes, IMAGE])?;
+        self.run("rbd", &["create", "--size", &bytes, VOLUME])?;
         self.wait_well()
     }
 

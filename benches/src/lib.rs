@@ -5,7 +5,7 @@
 //!   with.
 //! - [`matrix`] runs the fio cases. [`cost`] and [`calls`] measure their CPU time and system calls, [`report`] prints
 //!   the table and the JSON, and [`aims`] checks the results against the performance goals.
-//! - [`library`] runs the same cases without NBD.
+//! - [`guest`] puts a load on any of these systems, and [`library`] on Cairn's client library.
 //! - [`scale`] measures the cost of an idle cluster, and the cost per I/O as the cluster's workload grows.
 //! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
 //! - [`store`] compares the store of one device with the raw device.
@@ -25,6 +25,7 @@ pub mod ceph;
 pub mod compression;
 pub mod cost;
 pub mod fan_out;
+pub mod guest;
 pub mod library;
 pub mod limits;
 pub mod link;
@@ -33,6 +34,7 @@ pub mod meta;
 pub mod migrate;
 pub mod mirror;
 pub mod model;
+mod namespace;
 pub mod neighbours;
 pub mod nvme;
 pub mod path;
@@ -47,5 +49,4 @@ pub mod stall;
 pub mod store;
 pub mod targets;
 pub mod threads;
-pub mod vhost;
 pub mod vitastor;

@@ -94,5 +94,5 @@ fn over_vhost(dev: &Dev, volume: &str, blocks: u32, seconds: u64) -> anyhow::Res
         span: VOLUME_BLOCKS,
         stop,
     };
-    Ok(crate::vhost::run(&dev.vhost_socket(volume), &load, 1)?.iops)
+    Ok(crate::guest::vhost::run(&dev.vhost_socket(volume), &load, 1)?.iops)
 }

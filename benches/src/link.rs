@@ -3,18 +3,17 @@
 //! The cluster runs in a network namespace of its own, whose loopback interface is limited to 1 Gb/s. So all hosts and
 //! both directions share one link.
 
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::{self, Target};
+use cairn_testkit::process;
 use cairn_testkit::wait::wait_for;
-use cairn_testkit::{process, tools};
 use serde_json::Value;
 
+use crate::namespace::{self, run_tool};
 use crate::rebuild::{REBUILD_AFTER, hold_of, host_of, json};
 use crate::targets::build_cairn;
 
@@ -37,9 +36,6 @@ pub struct LinkOptions {
     /// The `cairn` program; built in the profile of this one when not given.
     #[arg(long)]
     pub cairn: Option<PathBuf>,
-    /// Set by this command itself, once it runs in a network namespace of its own.
-    #[arg(long, hide = true, requires = "cairn")]
-    pub in_namespace: bool,
 }
 
 /// Prints a table.
@@ -49,11 +45,8 @@ pub struct LinkOptions {
 /// the user may not create a network namespace.
 pub fn run(options: &LinkOptions) -> anyhow::Result<()> {
     let cairn = options.cairn.clone().map_or_else(build_cairn, Ok)?;
-    if !options.in_namespace {
-        return restart_in_namespace(&cairn, options.runtime);
-    }
-    tool("ip", "link set lo up")?;
-    tool("tc", "qdisc add dev lo root tbf rate 1gbit burst 1m limit 64m")?;
+    namespace::enter()?;
+    run_tool("tc", "qdisc add dev lo root tbf rate 1gbit burst 1m limit 64m")?;
     let dev = DevOptions::new(cairn)
         .local_tls(true)
         .volumes(&["unused:1M"])
@@ -102,17 +95,6 @@ pub fn run(options: &LinkOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces this process by one in a new network namespace. Returns only on failure.
-fn restart_in_namespace(cairn: &Path, runtime: u64) -> anyhow::Result<()> {
-    let mut unshare = Command::new("unshare");
-    if !rustix::process::geteuid().is_root() {
-        unshare.arg("--map-root-user");
-    }
-    unshare.arg("--net").arg(std::env::current_exe()?);
-    unshare.args(["link", "--in-namespace", "--runtime", &runtime.to_string(), "--cairn"]);
-    Err(unshare.arg(cairn).exec()).context("can't run `unshare`: install the package util-linux")
-}
-
 /// Runs `work`, which returns the bytes that had to cross the link, and prints a row. Returns the ratio of the bytes
 /// that did cross it to those.
 fn measure(name: &str, work: impl FnOnce() -> anyhow::Result<u64>) -> anyhow::Result<f64> {
@@ -136,12 +118,8 @@ fn transfer(dev: &Dev, volume: &str, args: &str) -> anyhow::Result<u64> {
 
 /// Returns the bytes that the link has carried, including the headers of TCP and IP.
 fn link_bytes() -> anyhow::Result<u64> {
-    let queues: Value = serde_json::from_str(&tool("tc", "-s -j qdisc show dev lo")?)?;
+    let queues: Value = serde_json::from_str(&run_tool("tc", "-s -j qdisc show dev lo")?)?;
     queues[0]["bytes"].as_u64().context("tc shows no count of bytes")
-}
-
-fn tool(program: &str, args: &str) -> anyhow::Result<String> {
-    tools::run(program, &Vec::from_iter(args.split(' '))).map_err(|error| anyhow!(error))
 }
 
 /// Returns whether the volume has all its replicas in sync, and none of them on `node`.

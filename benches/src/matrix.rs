@@ -9,9 +9,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, STOP_BOUND};
-use cairn_testkit::fio::{self, Figures};
+use cairn_testkit::fio::Figures;
 use cairn_testkit::wait::wait_until;
 use cairn_testkit::{process, tools};
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
@@ -19,18 +20,12 @@ use rustix::process::Signal;
 
 use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
-use crate::store::work::Load;
-use crate::targets::{Condition, Kind, Medium, Setup, Up, VOLUME, bring_up, build_cairn};
-use crate::{aims, attach, fan_out, library, rebuilding, report, vhost};
+use crate::store::work::{Load, Stop};
+use crate::targets::{Condition, Kind, Medium, Setup, Up, bring_up, build_cairn};
+use crate::{aims, attach, fan_out, namespace, rebuilding, report};
 
-/// How much longer than its runtime a case may take.
-const CASE_GRACE: Duration = Duration::from_secs(60);
-/// How long writing the whole span may take.
-const FILL_BOUND: Duration = Duration::from_secs(1800);
 /// The smallest volume whose aged devices have room for what a store keeps for itself.
 const AGED_SIZE_MIN: ByteSize = ByteSize(256 << 20);
-/// The arguments of fio that write a volume once, in order.
-const IN_ORDER: [&str; 3] = ["--rw=write", "--bs=1M", "--iodepth=8"];
 
 /// Options for a run of the fio matrix.
 #[derive(Clone, Debug)]
@@ -70,67 +65,78 @@ pub struct MatrixOptions {
 pub struct Case {
     /// Name of the case.
     pub name: &'static str,
-    rw: &'static str,
-    bs: &'static str,
-    depth: u32,
+    pattern: Pattern,
+    /// Blocks of one request.
+    blocks: u32,
+    depth: usize,
 }
 
-const fn case(name: &'static str, rw: &'static str, bs: &'static str, depth: u32) -> Case {
-    Case { name, rw, bs, depth }
+/// The direction and the order of a case's requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Pattern {
+    Read,
+    Write,
+    RandomRead,
+    RandomWrite,
 }
 
+const fn case(name: &'static str, pattern: Pattern, kib: u32, depth: usize) -> Case {
+    Case {
+        name,
+        pattern,
+        blocks: kib * 1024 / BLOCK_BYTES as u32,
+        depth,
+    }
+}
+
+/// Sequential writes of 1 MiB.
+pub(crate) const LARGE_WRITES: Case = case("seqwrite-1m-qd8", Pattern::Write, 1024, 8);
 /// Random writes at queue depth 1.
-pub(crate) const SMALL_WRITES: Case = case("randwrite-4k-qd1", "randwrite", "4k", 1);
+pub(crate) const SMALL_WRITES: Case = case("randwrite-4k-qd1", Pattern::RandomWrite, 4, 1);
+/// Random writes at queue depth 64.
+const DEEP_WRITES: Case = case("randwrite-4k-qd64", Pattern::RandomWrite, 4, 64);
+/// Random writes that quickly use all space of a device.
+const FILLING_WRITES: Case = case("fill", Pattern::RandomWrite, 64, 16);
 
 /// The cases, in the order in which they run. The first reads find sequentially written data. The last reads find data
 /// that random writes have fragmented, on targets that never write in place.
 pub const CASES: [Case; 10] = [
-    case("seqwrite-1m-qd8", "write", "1M", 8),
-    case("seqread-order-qd8", "read", "1M", 8),
-    case("scan-order-qd1", "read", "128k", 1),
+    LARGE_WRITES,
+    case("seqread-order-qd8", Pattern::Read, 1024, 8),
+    case("scan-order-qd1", Pattern::Read, 128, 1),
     SMALL_WRITES,
-    case("randwrite-4k-qd16", "randwrite", "4k", 16),
-    case("randwrite-4k-qd64", "randwrite", "4k", 64),
-    case("randread-4k-qd1", "randread", "4k", 1),
-    case("randread-4k-qd64", "randread", "4k", 64),
-    case("scan-128k-qd1", "read", "128k", 1),
-    case("seqread-1m-qd8", "read", "1M", 8),
+    case("randwrite-4k-qd16", Pattern::RandomWrite, 4, 16),
+    DEEP_WRITES,
+    case("randread-4k-qd1", Pattern::RandomRead, 4, 1),
+    case("randread-4k-qd64", Pattern::RandomRead, 4, 64),
+    case("scan-128k-qd1", Pattern::Read, 128, 1),
+    case("seqread-1m-qd8", Pattern::Read, 1024, 8),
 ];
 
 impl Case {
     /// Whether the case reads.
     pub fn reads(&self) -> bool {
-        matches!(self.rw, "read" | "randread")
+        matches!(self.pattern, Pattern::Read | Pattern::RandomRead)
     }
 
-    /// Runs the case with fio, over all of `size` bytes.
-    pub(crate) fn run_fio(&self, up: &Up, size: ByteSize, runtime: Duration) -> anyhow::Result<Figures> {
-        let owned = [
-            format!("--rw={}", self.rw),
-            format!("--bs={}", self.bs),
-            format!("--iodepth={}", self.depth),
-            format!("--size={}", size.0),
-            format!("--runtime={}ms", runtime.as_millis()),
-            "--time_based".to_string(),
-        ];
-        let mut args: Vec<&str> = owned.iter().map(String::as_str).collect();
-        args.extend(&up.args);
-        let report = fio::run(self.name, &up.target, &args, runtime + CASE_GRACE)?;
-        Ok(if self.reads() { report.read } else { report.write })
+    /// Returns the case as a load over `size` bytes.
+    pub(crate) fn load(&self, size: ByteSize, stop: Stop) -> Load {
+        Load {
+            write: !self.reads(),
+            random: matches!(self.pattern, Pattern::RandomRead | Pattern::RandomWrite),
+            blocks: self.blocks,
+            depth: self.depth,
+            span: size.0 / BLOCK_BYTES as u64,
+            stop,
+        }
     }
 
-    /// Returns the case as a load over `size` bytes, for targets that run without fio.
-    pub(crate) fn load(&self, size: ByteSize, time: Duration) -> anyhow::Result<Load> {
-        let bytes: ByteSize = self.bs.parse().map_err(|error| anyhow!("{}: {error}", self.name))?;
-        let random = self.rw.starts_with("rand");
-        Ok(library::load(
-            !self.reads(),
-            random,
-            bytes.0 as u32,
-            self.depth as usize,
-            size.0,
-            time,
-        ))
+    /// Returns the case as a load that transfers `total` bytes, within `size` bytes.
+    fn load_of_bytes(&self, size: ByteSize, total: u64) -> Load {
+        self.load(
+            size,
+            Stop::Operations(total / BLOCK_BYTES as u64 / u64::from(self.blocks)),
+        )
     }
 }
 
@@ -143,7 +149,7 @@ pub struct Sample {
     pub target: Kind,
     /// Number of the round, from 1.
     pub round: u32,
-    /// The results of fio.
+    /// The rates and latencies.
     pub figures: Figures,
     /// CPU time per I/O.
     pub cpu: CpuPerIo,
@@ -171,6 +177,9 @@ pub fn run(options: &MatrixOptions) -> anyhow::Result<()> {
         enable_own_tls()?;
     }
     let plan = Plan::new(options)?;
+    if options.targets.iter().any(|kind| kind.is_peer()) {
+        namespace::enter_with_cubic()?;
+    }
     if options.condition == Condition::Rebuilding {
         return rebuilding::run(&plan);
     }
@@ -328,14 +337,10 @@ fn in_turn(up: &[Up], round: u32) -> impl Iterator<Item = &Up> {
 /// Then writes a node's capacity at random, so that a target that never writes in place has touched all of its
 /// devices. For an aged device, [`age`] does that instead.
 fn fill(up: &Up, setup: &Setup) -> anyhow::Result<()> {
-    write_untimed(up, setup.size, &IN_ORDER)?;
+    run_untimed(up, &LARGE_WRITES.load(setup.size, Stop::Once), 0)?;
     if setup.condition != Condition::Aged {
-        let bytes = format!("--io_size={}", setup.device_size().0 * u64::from(setup.devices));
-        write_untimed(
-            up,
-            setup.size,
-            &["--rw=randwrite", "--bs=64k", "--iodepth=16", "--norandommap", &bytes],
-        )?;
+        let capacity = setup.device_size().0 * u64::from(setup.devices);
+        run_untimed(up, &FILLING_WRITES.load_of_bytes(setup.size, capacity), 0)?;
     }
     if up.cluster.is_some() {
         calls::settle();
@@ -346,32 +351,21 @@ fn fill(up: &Up, setup: &Setup) -> anyhow::Result<()> {
 /// Gives each target as many small random writes as its volume has blocks, and then lets all of them rest. The fresh
 /// target is written in order instead.
 fn age(targets: &[Up], plan: &Plan<'_>, round: u32) -> anyhow::Result<()> {
-    let seed = format!("--randseed={round}");
-    let at_random = [
-        "--rw=randwrite",
-        "--bs=4k",
-        "--iodepth=64",
-        "--norandommap",
-        "--randrepeat=0",
-        &seed,
-    ];
+    let size = plan.setup.size;
     for up in targets {
         eprintln!("round {round}: preparing {}", up.kind.name());
-        let args: &[&str] = if up.kind == Kind::CairnFresh {
-            &IN_ORDER
-        } else {
-            &at_random
+        let load = match up.kind {
+            Kind::CairnFresh => LARGE_WRITES.load(size, Stop::Once),
+            _ => DEEP_WRITES.load_of_bytes(size, size.0),
         };
-        write_untimed(up, plan.setup.size, args)?;
+        run_untimed(up, &load, round.into())?;
     }
     std::thread::sleep(plan.options.rest);
     Ok(())
 }
 
-fn write_untimed(up: &Up, size: ByteSize, args: &[&str]) -> anyhow::Result<()> {
-    let size = format!("--size={}", size.0);
-    fio::run("fill", &up.target, &[args, &[&size], &up.args].concat(), FILL_BOUND)?;
-    Ok(())
+fn run_untimed(up: &Up, load: &Load, seed: u64) -> anyhow::Result<()> {
+    up.access.connect(load)?.run(load, seed).map(drop)
 }
 
 /// Flushes the volatile cache of the device under `dir`. Targets whose writes are not durable leave much data there,
@@ -385,20 +379,13 @@ fn empty_cache(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) -> anyhow::Result<Sample> {
-    if let Some(library) = &up.library {
-        library.attach()?;
-    }
+    let load = case.load(size, Stop::After(runtime));
+    let mut guest = up.access.connect(&load)?;
     let counted = counted(up);
     let system_calls = up.cluster.as_ref().map(SystemCalls::now);
     let wake_ups = WakeUps::now(&up.roles);
     let cpu = Cpu::now(&up.roles);
-    let figures = match (&up.library, &up.cluster) {
-        (Some(library), _) => library.run(&case.load(size, runtime)?, round.into())?,
-        (None, Some(cluster)) if up.kind.uses_vhost() => {
-            vhost::run(&cluster.vhost_socket(VOLUME), &case.load(size, runtime)?, round.into())?
-        }
-        (None, _) => case.run_fio(up, size, runtime)?,
-    };
+    let figures = guest.run(&load, round.into())?;
     let cpu = cpu.per_io(&up.roles, figures.ios);
     let wake_ups = wake_ups.per_io(&WakeUps::now(&up.roles), figures.ios);
     let system_calls = system_calls.zip(up.cluster.as_ref()).map(|(before, cluster)| {
@@ -406,7 +393,7 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) 
         before.per_io(&SystemCalls::now(cluster), figures.ios)
     });
     let stages = counted.and_then(|before| before.until(&self::counted(up)?, figures.mean_us, case.reads()));
-    let fan_out_us = (up.kind == Kind::CairnVhost && case.rw == "write").then(fan_out::cpu_us);
+    let fan_out_us = (up.kind == Kind::CairnVhost && *case == LARGE_WRITES).then(fan_out::cpu_us);
     Ok(Sample {
         case: case.name,
         target: up.kind,
@@ -418,7 +405,7 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) 
             system_calls: system_calls.unwrap_or_default(),
         },
         // The export times requests to devices. In a scan those are not the guest's.
-        stages: stages.filter(|_| case.rw != "read" || case.depth > 1),
+        stages: stages.filter(|_| case.pattern != Pattern::Read || case.depth > 1),
         fan_out_us: fan_out_us
             .transpose()
             .map_err(|error| anyhow!("sending to three sockets: {error}"))?,
@@ -451,8 +438,8 @@ mod tests {
     }
 
     #[test]
-    fn builtin_loads_match_fio_cases() {
-        let loads = CASES.map(|case| case.load(ByteSize(1 << 30), Duration::from_secs(1)).unwrap());
+    fn loads_match_the_names_of_their_cases() {
+        let loads = CASES.map(|case| case.load(ByteSize(1 << 30), Stop::Once));
         for (case, load) in CASES.iter().zip(loads) {
             assert_eq!(load.write, case.name.contains("write"), "{}", case.name);
             assert_eq!(load.random, case.name.starts_with("rand"), "{}", case.name);

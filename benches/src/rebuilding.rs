@@ -5,14 +5,15 @@
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use cairn_testkit::fio::Figures;
-use cairn_testkit::nbd::Connection;
 
-use crate::matrix::{Case, Plan, SMALL_WRITES};
+use crate::guest::Access;
+use crate::matrix::{Case, LARGE_WRITES, Plan, SMALL_WRITES};
+use crate::rebuild;
 use crate::store::stats::Spread;
+use crate::store::work::{Load, Stop};
 use crate::targets::{Kind, Up, VOLUME};
-use crate::{rebuild, vhost};
 
 /// How long it may take until the copy begins.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,12 +30,6 @@ struct Round {
     during: Vec<(Case, Figures)>,
     /// Duration of the rebuild. `None` if it took longer than `MEASURING_MAX`.
     duration: Option<Duration>,
-}
-
-/// A guest that stays connected between the cases. Otherwise a node would take over Cairn's rebuild in each gap.
-enum Guest {
-    Vhost(vhost::Guest),
-    Fio { _held: Option<Connection> },
 }
 
 /// Measures all targets of `plan`, and prints the table.
@@ -56,8 +51,17 @@ pub(crate) fn run(plan: &Plan<'_>) -> anyhow::Result<()> {
 }
 
 fn measure(plan: &Plan<'_>, mut up: Up) -> anyhow::Result<Round> {
-    let mut guest = Guest::connect(&up)?;
-    let before = plan.cases.iter().map(|case| Ok((*case, guest.run(plan, &up, case)?)));
+    // The guest stays connected between the cases. Otherwise a node would take over Cairn's rebuild in each gap.
+    let _held = match (&up.access, &up.cluster) {
+        (Access::Fio(..), Some(cluster)) => Some(rebuild::hold_of(&cluster.socket(), VOLUME)?),
+        _ => None,
+    };
+    let mut guest = up.access.connect(&Load {
+        depth: 64,
+        ..LARGE_WRITES.load(plan.setup.size, Stop::Once)
+    })?;
+    let mut run = |case: &Case, runtime| guest.run(&case.load(plan.setup.size, Stop::After(runtime)), 1);
+    let before = plan.cases.iter().map(|case| Ok((*case, run(case, plan.runtime())?)));
     let before = before.collect::<anyhow::Result<_>>()?;
     up.lose_replica()?;
     let lost_at = Instant::now();
@@ -68,13 +72,13 @@ fn measure(plan: &Plan<'_>, mut up: Up) -> anyhow::Result<Round> {
             up.kind.name()
         );
         // Cairn ejects a replica only when it misses writes.
-        guest.run_for(plan, &up, &SMALL_WRITES, Duration::from_millis(200))?;
+        run(&SMALL_WRITES, Duration::from_millis(200))?;
     }
     let began = Instant::now();
     let mut measured = Vec::new();
     let mut duration = None;
     for case in plan.cases.iter().cycle() {
-        let figures = guest.run(plan, &up, case)?;
+        let figures = run(case, plan.runtime())?;
         eprintln!("{} {}: {:.0} IO/s", up.kind.name(), case.name, figures.iops);
         let ended = began.elapsed();
         if !up.is_rebuilding()? {
@@ -93,30 +97,6 @@ fn measure(plan: &Plan<'_>, mut up: Up) -> anyhow::Result<Round> {
         during: measured.into_iter().map(|(_, sample)| sample).collect(),
         duration,
     })
-}
-
-impl Guest {
-    fn connect(up: &Up) -> anyhow::Result<Guest> {
-        if up.kind.uses_vhost() {
-            let cluster = up.cluster.as_ref().context("vhost-user needs a cluster")?;
-            return vhost::Guest::connect(&cluster.vhost_socket(VOLUME), 64, 256).map(Guest::Vhost);
-        }
-        let held = up.cluster.as_ref().map(|it| rebuild::hold_of(&it.socket(), VOLUME));
-        Ok(Guest::Fio {
-            _held: held.transpose()?,
-        })
-    }
-
-    fn run(&mut self, plan: &Plan<'_>, up: &Up, case: &Case) -> anyhow::Result<Figures> {
-        self.run_for(plan, up, case, plan.runtime())
-    }
-
-    fn run_for(&mut self, plan: &Plan<'_>, up: &Up, case: &Case, runtime: Duration) -> anyhow::Result<Figures> {
-        match self {
-            Guest::Vhost(guest) => guest.run(&case.load(plan.setup.size, runtime)?, 1),
-            Guest::Fio { .. } => case.run_fio(up, plan.setup.size, runtime),
-        }
-    }
 }
 
 fn rates<'a>(samples: &'a [(Case, Figures)], case: &'a Case) -> impl Iterator<Item = f64> + 'a {

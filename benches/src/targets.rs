@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -19,6 +20,7 @@ use clap::ValueEnum;
 
 use crate::ceph::Ceph;
 use crate::cost::Role;
+use crate::guest::Access;
 use crate::library::Library;
 use crate::rebuild;
 use crate::vitastor::Vitastor;
@@ -127,9 +129,9 @@ impl Setup {
 }
 
 impl Kind {
-    /// Whether its load goes over vhost-user-blk.
-    pub fn uses_vhost(self) -> bool {
-        matches!(self, Kind::CairnVhost | Kind::CairnFresh)
+    /// Whether it is another storage system.
+    pub fn is_peer(self) -> bool {
+        matches!(self, Kind::Ceph | Kind::Vitastor)
     }
 
     /// Whether [`Up::lose_replica`] can start a rebuild on it.
@@ -181,14 +183,10 @@ impl Kind {
 pub struct Up {
     /// The kind of target.
     pub kind: Kind,
-    /// The target for fio.
-    pub target: Target,
-    /// More arguments of fio.
-    pub args: Vec<&'static str>,
+    /// How a guest reaches its volume. This field is dropped before the cluster, which a library needs until then.
+    pub access: Access,
     /// The target's processes.
     pub roles: Vec<Role>,
-    /// The volume in this process, of [`Kind::CairnLibrary`].
-    pub library: Option<Library>,
     /// The cluster, of a kind that [is Cairn's](Kind::is_cairn).
     pub cluster: Option<Dev>,
     /// The processes and files of any other kind.
@@ -234,7 +232,10 @@ impl Up {
 
     /// Checks that a cluster of Cairn's has used the transport that its kind stands for. Call it after the first I/O.
     pub fn check_transport(&self) -> anyhow::Result<()> {
-        let Some(cluster) = &self.cluster else { return Ok(()) };
+        // The library does not pass through the export, whose handshakes are counted here.
+        let Some(cluster) = self.cluster.as_ref().filter(|_| self.kind != Kind::CairnLibrary) else {
+            return Ok(());
+        };
         let needs_tls = self.kind != Kind::CairnUnix;
         let is_right = || {
             let metrics = cluster.metrics("export").unwrap_or_default();
@@ -257,13 +258,13 @@ pub fn bring_up(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up> {
         Kind::Ceph => {
             let data_bytes = (setup.condition == Condition::Aged).then(|| setup.device_size());
             let ceph = Ceph::start(&setup.dir, setup.size, data_bytes)?;
-            Ok(peer(kind, ceph.target(), ceph.processes(), Peer::Ceph(ceph)))
+            Ok(peer(kind, Access::Rbd(ceph.conf()), ceph.processes(), Peer::Ceph(ceph)))
         }
         Kind::Vitastor if setup.medium == Medium::Memory => {
             let vitastor = Vitastor::start(&setup.dir, setup.size, setup.device_size())?;
             Ok(peer(
                 kind,
-                vitastor.target(),
+                Access::Vitastor(vitastor.conf()),
                 vitastor.processes(),
                 Peer::Vitastor(vitastor),
             ))
@@ -325,16 +326,15 @@ fn bring_up_file(kind: Kind, medium: Medium, dir: &Path, size: ByteSize) -> anyh
         }
         target = Target::Nbd(cairn_testkit::nbd::uri(&socket, VOLUME));
     }
+    let args: &[&str] = match kind {
+        Kind::RawDsync => &["--sync=dsync"],
+        Kind::RawDsync3 => &["--sync=dsync", "--numjobs=3"],
+        _ => &[],
+    };
     Ok(Up {
         kind,
-        target,
-        args: match kind {
-            Kind::RawDsync => vec!["--sync=dsync"],
-            Kind::RawDsync3 => vec!["--sync=dsync", "--numjobs=3"],
-            _ => Vec::new(),
-        },
+        access: Access::Fio(target, args),
         roles,
-        library: None,
         cluster: None,
         peer: Some(Peer::File {
             _server: server,
@@ -392,20 +392,15 @@ fn bring_up_cairn(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up>
         _ => &[],
     };
     create_anew(&cluster, size, flags)?;
-    let mut roles = roles_of(&cluster);
-    let mut library = None;
-    if kind == Kind::CairnLibrary {
-        library = Some(Library::open(&cluster.path().join("cairn.toml"), VOLUME)?);
-        roles.push(("load+library", std::process::id() as i32));
-    } else if kind.uses_vhost() {
-        roles.push(("libblkio", std::process::id() as i32));
-    }
+    let access = match kind {
+        Kind::CairnLibrary => Access::Library(Rc::new(Library::open(&cluster.path().join("cairn.toml"), VOLUME)?)),
+        Kind::CairnVhost | Kind::CairnFresh => Access::Vhost(cluster.vhost_socket(VOLUME)),
+        _ => Access::Fio(Target::Nbd(cluster.uri(VOLUME)), &[]),
+    };
     Ok(Up {
         kind,
-        target: Target::Nbd(cluster.uri(VOLUME)),
-        args: Vec::new(),
-        roles,
-        library,
+        roles: with_own_process(roles_of(&cluster), &access),
+        access,
         cluster: Some(cluster),
         peer: None,
     })
@@ -495,13 +490,19 @@ pub fn roles_of(cluster: &Dev) -> Vec<Role> {
     pids.map(|(part, pid)| (role(&part), pid)).collect()
 }
 
-fn peer(kind: Kind, target: Target, roles: Vec<Role>, cluster: Peer) -> Up {
+/// Adds this process to a target's, if the load and the target's client run in it.
+fn with_own_process(mut roles: Vec<Role>, access: &Access) -> Vec<Role> {
+    if !matches!(access, Access::Fio(..)) {
+        roles.push(("load+client", std::process::id() as i32));
+    }
+    roles
+}
+
+fn peer(kind: Kind, access: Access, roles: Vec<Role>, cluster: Peer) -> Up {
     Up {
         kind,
-        target,
-        args: Vec::new(),
-        roles,
-        library: None,
+        roles: with_own_process(roles, &access),
+        access,
         cluster: None,
         peer: Some(cluster),
     }

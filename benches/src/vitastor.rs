@@ -2,8 +2,7 @@
 //! replicas.
 //!
 //! It is configured as for drives with power-loss protection, so it is measured only on memory-backed files. It needs
-//! `etcd`, `etcdctl` and `vitastor-osd` in `PATH`, and a `libfio_vitastor.so` built for exactly the installed fio
-//! version on the library search path.
+//! `etcd`, `etcdctl` and `vitastor-osd` in `PATH`, and `libvitastor_client.so.0` on the library search path.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +11,6 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use cairn_proto::units::ByteSize;
-use cairn_testkit::fio::Target;
 use cairn_testkit::process::Guarded;
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
@@ -71,12 +69,9 @@ impl Vitastor {
         ))
     }
 
-    /// The image as a target for fio.
-    pub fn target(&self) -> Target {
-        Target::Vitastor {
-            conf: self.path("conf"),
-            image: VOLUME.to_string(),
-        }
+    /// The configuration file for clients.
+    pub fn conf(&self) -> PathBuf {
+        self.path("conf")
     }
 
     /// The cluster's processes, each with its role.
@@ -132,8 +127,10 @@ impl Vitastor {
             "meta_format": 3, "journal_no_same_sector_overwrites": true, "journal_sector_buffer_count": 1024,
             "immediate_commit": "all", "data_io": "cached",
             "disable_data_fsync": true, "disable_meta_fsync": true, "disable_journal_fsync": true,
+            // On loopback, zero-copy sends cost Vitastor a quarter of its rate with large requests.
+            "min_zerocopy_send_size": -1,
         });
-        fs::write(self.path("conf"), conf.to_string())?;
+        fs::write(self.conf(), conf.to_string())?;
         let pool = json!({
             "name": "p", "scheme": "replicated", "failure_domain": "osd",
             "pg_size": OSDS, "pg_minsize": 2, "pg_count": GROUPS,
@@ -161,7 +158,7 @@ impl Vitastor {
         let device = self.path(&format!("osd-{number}"));
         fs::File::create(&device).and_then(|file| file.set_len(self.osd_bytes))?;
         let mut osd = command("vitastor-osd")?;
-        osd.arg("--config_path").arg(self.path("conf"));
+        osd.arg("--config_path").arg(self.conf());
         osd.arg("--data_device").arg(device);
         osd.args(["--osd_num", &number.to_string(), "--journal_offset", "0"]);
         osd.args(["--meta_offset", &META_OFFSET.to_string()]);

@@ -24,13 +24,6 @@ pub enum Target {
         /// The image's name.
         image: String,
     },
-    /// An image of Vitastor, by its own engine.
-    Vitastor {
-        /// The cluster's configuration file.
-        conf: PathBuf,
-        /// The image's name.
-        image: String,
-    },
 }
 
 impl Target {
@@ -54,11 +47,6 @@ impl Target {
                 "--pool=rbd".to_string(),
                 format!("--rbdname={image}"),
             ],
-            Target::Vitastor { conf, image } => vec![
-                "--ioengine=libfio_vitastor.so".to_string(),
-                format!("--conf={}", conf.display()),
-                format!("--image={image}"),
-            ],
         }
     }
 
@@ -66,7 +54,7 @@ impl Target {
     fn env(&self) -> Option<(&'static str, &Path)> {
         match self {
             Target::Rbd { conf, .. } => Some(("CEPH_CONF", conf)),
-            Target::Nbd(_) | Target::File(_) | Target::FilePerJob(_) | Target::Vitastor { .. } => None,
+            Target::Nbd(_) | Target::File(_) | Target::FilePerJob(_) => None,
         }
     }
 }

@@ -1,27 +1,23 @@
-//! Benchmarks a volume over vhost-user-blk, without a guest, by running the matrix cases in a closed loop in this
-//! process.
+//! A volume of Cairn as the target of a load, over vhost-user-blk and without a VM.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_testkit::fio::Figures;
 use cairn_testkit::vhost::{Client, Request};
 
+use super::REQUEST_TIMEOUT;
 use crate::library::figures;
 use crate::store::content::Content;
 use crate::store::work::{self, Load, Target, Work};
-
-/// How long one operation may take.
-const ANSWER_BOUND: Duration = Duration::from_secs(60);
 
 /// One connection to a volume, over which several cases can run.
 pub(crate) struct Guest(Client);
 
 /// Runs one case over a new connection. `seed` chooses the offsets, and an I/O error ends the case.
 pub fn run(socket: &Path, load: &Load, seed: u64) -> anyhow::Result<Figures> {
-    Guest::connect(socket, load.depth, load.blocks)?.run(load, seed)
+    work::run(&mut Guest::connect(socket, load.depth, load.blocks)?, load, seed).map(figures)
 }
 
 impl Guest {
@@ -30,17 +26,12 @@ impl Guest {
         let mut client =
             Client::connect(socket, 1, depth, blocks as usize * BLOCK_BYTES).map_err(anyhow::Error::msg)?;
         client.submit(0, Request::Read, 0, BLOCK_BYTES);
-        client.wait(0, 1, ANSWER_BOUND).map_err(anyhow::Error::msg)?;
+        client.wait(0, 1, REQUEST_TIMEOUT).map_err(anyhow::Error::msg)?;
         let mut content = Content::new();
         for slot in 0..depth {
             client.buffer(slot).copy_from_slice(&content.next(blocks));
         }
         Ok(Guest(client))
-    }
-
-    /// Runs one case. `seed` chooses the offsets, and an I/O error ends the case.
-    pub(crate) fn run(&mut self, load: &Load, seed: u64) -> anyhow::Result<Figures> {
-        work::run(self, load, seed).map(figures)
     }
 }
 
@@ -53,7 +44,7 @@ impl Target for Guest {
     }
 
     fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
-        for (slot, is_done) in self.0.wait(0, 1, ANSWER_BOUND).map_err(anyhow::Error::msg)? {
+        for (slot, is_done) in self.0.wait(0, 1, REQUEST_TIMEOUT).map_err(anyhow::Error::msg)? {
             done.push(is_done.then_some(slot).context("an I/O error over vhost-user")?);
         }
         Ok(())

@@ -29,8 +29,6 @@ enum Figure {
     VhostProcessor,
     /// Maximum ratio of the median latency with three replicas to that with one.
     Copies,
-    /// Maximum ratio of the export's CPU time to that of only sending the data to three sockets.
-    FanOut,
     /// Maximum ratio of the mean latency to that of this peer.
     Latency(Kind),
     /// Maximum CPU time of the whole machine per I/O, in microseconds.
@@ -68,7 +66,8 @@ const AIMS: &[Aim] = &[
     aim("seqwrite-1m-qd8", Figure::Vhost(Kind::CairnFresh), 0.7),
     aim("seqread-1m-qd8", Figure::Vhost(Kind::CairnFresh), 0.7),
     aim("randwrite-4k-qd1", Figure::Copies, 1.5),
-    aim("seqwrite-1m-qd8", Figure::FanOut, 1.3),
+    aim("seqwrite-1m-qd8", Figure::Vhost(Kind::Floor), 0.9),
+    aim("seqread-order-qd8", Figure::Vhost(Kind::Floor), 0.9),
     aim("randwrite-4k-qd1", Figure::Rate(Kind::CairnUnix), 0.9),
     aim("randread-4k-qd1", Figure::Rate(Kind::CairnUnix), 0.9),
     aim("randwrite-4k-qd64", Figure::Rate(Kind::CairnUnix), 0.8),
@@ -98,7 +97,7 @@ pub fn table(samples: &[Sample]) -> String {
     let mut out = String::from("\nAims (median of the rounds, lowest–highest)\n");
     for aim in AIMS.iter().copied().chain(peer_aims()) {
         let subject = match aim.what {
-            Figure::Vhost(_) | Figure::VhostProcessor | Figure::FanOut => Kind::CairnVhost,
+            Figure::Vhost(_) | Figure::VhostProcessor => Kind::CairnVhost,
             _ => Kind::Cairn,
         };
         let mine = || samples.iter().filter(|s| s.case == aim.case && s.target == subject);
@@ -139,11 +138,6 @@ pub fn table(samples: &[Sample]) -> String {
                 "median latency / single".to_string(),
                 false,
                 beside(Kind::CairnSingle, |s| s.figures.p50_us),
-            ),
-            Figure::FanOut => (
-                "export's CPU / only sending".to_string(),
-                false,
-                Spread::of(mine().filter_map(|s| Some(s.cpu.roles_us.get("export")? / s.fan_out_us?))),
             ),
             Figure::Latency(peer) => (
                 format!("mean latency / {}", peer.name()),
@@ -209,7 +203,6 @@ mod tests {
             },
             calls: CallsPerIo::default(),
             stages: None,
-            fan_out_us: None,
         }
     }
 

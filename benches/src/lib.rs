@@ -6,6 +6,7 @@
 //! - [`matrix`] runs the fio cases. [`cost`] and [`calls`] measure their CPU time and system calls, [`report`] prints
 //!   the table and the JSON, and [`aims`] checks the results against the performance goals.
 //! - [`guest`] puts a load on any of these systems, and [`library`] on Cairn's client library.
+//! - [`floor`] is a target that does only the work that no replicated store can avoid.
 //! - [`scale`] measures the cost of an idle cluster, and the cost per I/O as the cluster's workload grows.
 //! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
 //! - [`store`] compares the store of one device with the raw device.
@@ -24,7 +25,7 @@ pub mod calls;
 pub mod ceph;
 pub mod compression;
 pub mod cost;
-pub mod fan_out;
+pub mod floor;
 pub mod guest;
 pub mod library;
 pub mod limits;

@@ -22,7 +22,7 @@ use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
 use crate::store::work::{Load, Stop};
 use crate::targets::{Condition, Kind, Medium, Setup, Up, bring_up, build_cairn};
-use crate::{aims, attach, fan_out, namespace, rebuilding, report};
+use crate::{aims, attach, namespace, rebuilding, report};
 
 /// The smallest volume whose aged devices have room for what a store keeps for itself.
 const AGED_SIZE_MIN: ByteSize = ByteSize(256 << 20);
@@ -157,8 +157,6 @@ pub struct Sample {
     pub calls: CallsPerIo,
     /// The latency of an I/O by stage; only for Cairn.
     pub stages: Option<Stages>,
-    /// For 1 MiB writes over vhost-user: the cost of [`fan_out`] right afterwards, in µs.
-    pub fan_out_us: Option<f64>,
 }
 
 /// The checked options of a run.
@@ -393,7 +391,6 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) 
         before.per_io(&SystemCalls::now(cluster), figures.ios)
     });
     let stages = counted.and_then(|before| before.until(&self::counted(up)?, figures.mean_us, case.reads()));
-    let fan_out_us = (up.kind == Kind::CairnVhost && *case == LARGE_WRITES).then(fan_out::cpu_us);
     Ok(Sample {
         case: case.name,
         target: up.kind,
@@ -406,9 +403,6 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) 
         },
         // The export times requests to devices. In a scan those are not the guest's.
         stages: stages.filter(|_| case.pattern != Pattern::Read || case.depth > 1),
-        fan_out_us: fan_out_us
-            .transpose()
-            .map_err(|error| anyhow!("sending to three sockets: {error}"))?,
     })
 }
 

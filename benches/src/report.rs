@@ -245,7 +245,6 @@ mod tests {
             cpu: CpuPerIo::default(),
             calls: CallsPerIo::default(),
             stages: None,
-            fan_out_us: None,
         };
         let samples = [
             sample(Kind::Cairn, 1, 100.0),
@@ -274,7 +273,6 @@ mod tests {
                 ..CallsPerIo::default()
             },
             stages: None,
-            fan_out_us: None,
         };
         let samples = [
             sample(1, &[("nodes", 6.0), ("nodes' workers", 1.0)]),

@@ -20,6 +20,7 @@ use clap::ValueEnum;
 
 use crate::ceph::Ceph;
 use crate::cost::Role;
+use crate::floor::Floor;
 use crate::guest::Access;
 use crate::library::Library;
 use crate::rebuild;
@@ -69,6 +70,8 @@ pub enum Kind {
     Ceph,
     /// An image of Vitastor with three replicas, on memory only. A write is on all three when answered.
     Vitastor,
+    /// Only the sockets, encryption, checksums and file I/O of three replicas, on memory only. It stores nothing.
+    Floor,
 }
 
 /// What the files of all targets lie on.
@@ -174,6 +177,7 @@ impl Kind {
             Kind::QemuNbd => "qemu-nbd",
             Kind::Ceph => "ceph",
             Kind::Vitastor => "vitastor",
+            Kind::Floor => "floor",
         }
     }
 }
@@ -260,7 +264,10 @@ pub fn bring_up(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up> {
             let ceph = Ceph::start(&setup.dir, setup.size, data_bytes)?;
             Ok(peer(kind, Access::Rbd(ceph.conf()), ceph.processes(), Peer::Ceph(ceph)))
         }
-        Kind::Vitastor if setup.medium == Medium::Memory => {
+        Kind::Vitastor | Kind::Floor if setup.medium == Medium::Disk => {
+            bail!("the target {} does not flush: add --medium memory", kind.name())
+        }
+        Kind::Vitastor => {
             let vitastor = Vitastor::start(&setup.dir, setup.size, setup.device_size())?;
             Ok(peer(
                 kind,
@@ -269,7 +276,16 @@ pub fn bring_up(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up> {
                 Peer::Vitastor(vitastor),
             ))
         }
-        Kind::Vitastor => Err(anyhow!("Vitastor is set up without flushes: add --medium memory")),
+        Kind::Floor => {
+            let access = Access::Floor(Floor::create(&setup.dir, setup.size)?);
+            Ok(Up {
+                kind,
+                roles: with_own_process(Vec::new(), &access),
+                access,
+                cluster: None,
+                peer: None,
+            })
+        }
         _ => bring_up_file(kind, setup.medium, &setup.dir, setup.size),
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a load on a target, as its guest would.
 //!
-//! Cairn over vhost-user, Ceph and Vitastor all get their load from [`work::run`] in this process, so that no system
-//! pays for a heavier load generator than another. Only NBD and files use fio.
+//! Cairn over vhost-user, Ceph, Vitastor and the floor all get their load from [`work::run`] in this process, so that
+//! no system pays for a heavier load generator than another. Only NBD and files use fio.
 
 mod ffi;
 mod rbd;
@@ -15,12 +15,13 @@ use std::time::Duration;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_testkit::fio::{self, Figures};
 
+use crate::floor::Floor;
 use crate::library::{Library, figures};
 use crate::store::content::Content;
 use crate::store::work::{self, Load, Stop, Target};
 
 /// Timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a run of fio that writes a whole volume or more.
 const FILL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Reads before a measurement, which make a client connect to all servers.
@@ -39,6 +40,8 @@ pub enum Access {
     Rbd(PathBuf),
     /// Through Vitastor's client library, with this configuration file.
     Vitastor(PathBuf),
+    /// Through the floor's own client.
+    Floor(Floor),
 }
 
 /// A connection to a target's volume, over which several loads can run.
@@ -57,6 +60,7 @@ impl Access {
             Access::Vhost(socket) => Box::new(vhost::Guest::connect(socket, largest.depth, largest.blocks)?),
             Access::Rbd(conf) => Box::new(rbd::Image::open(conf, buffers_for(largest))?),
             Access::Vitastor(conf) => Box::new(vitastor::Image::open(conf, buffers_for(largest))?),
+            Access::Floor(floor) => Box::new(floor.connect(buffers_for(largest))?),
         };
         let warm_up = Load {
             write: false,

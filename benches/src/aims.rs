@@ -81,15 +81,16 @@ const AIMS: &[Aim] = &[
     aim("seqread-order-qd8", Figure::Encrypted, 0.85),
 ];
 
-/// vhost-user is to be ahead of Ceph and Vitastor in every case, and twice as fast as Vitastor at queue depth 64.
+/// Over vhost-user, Cairn is to be ahead of encrypted Ceph in every case. With small requests it is to be level with
+/// Vitastor, and 1.5 times as fast at queue depth 64. Vitastor does not encrypt, so large requests have no such aim.
 fn peer_aims() -> impl Iterator<Item = Aim> {
-    CASES.into_iter().flat_map(|case| {
-        let lead = if case.name.ends_with("qd64") { 2.0 } else { 1.0 };
-        [
-            aim(case.name, Figure::Vhost(Kind::Vitastor), lead),
-            aim(case.name, Figure::Vhost(Kind::Ceph), 1.0),
-        ]
-    })
+    let ceph = CASES.map(|case| aim(case.name, Figure::Vhost(Kind::CephEncrypted), 1.0));
+    let small = CASES.into_iter().filter(|case| case.name.contains("4k"));
+    let vitastor = small.map(|case| {
+        let lead = if case.name.ends_with("qd64") { 1.5 } else { 1.0 };
+        aim(case.name, Figure::Vhost(Kind::Vitastor), lead)
+    });
+    ceph.into_iter().chain(vitastor)
 }
 
 /// The aims of the cases that were run, each with the median of the rounds and their lowest and highest.

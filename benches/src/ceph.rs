@@ -1,10 +1,12 @@
 //! Runs a Ceph cluster for comparison: one monitor, one manager and three BlueStore OSDs on files in one directory, on
-//! loopback, without authentication, and with three replicas. Writes are durable when acknowledged. Requires root, and
-//! the Debian packages ceph-mon, ceph-mgr, ceph-osd and ceph-common.
+//! loopback, with CephX and three replicas. Writes are durable when acknowledged. Requires root, and the Debian
+//! packages ceph-mon, ceph-mgr, ceph-osd and ceph-common.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -32,6 +34,18 @@ const OSD_BOUND: Duration = Duration::from_secs(20);
 /// command.
 const OSD_STARTS_MAX: u32 = 5;
 
+/// The second byte of the next monitor's address, so that the clusters of one run have different ones.
+static NEXT_NETWORK: AtomicU8 = AtomicU8::new(77);
+
+/// How Ceph's messenger protects all connections of clients and OSDs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConnectionMode {
+    /// With checksums only, as by default.
+    Crc,
+    /// With AES-128-GCM.
+    Secure,
+}
+
 /// A running Ceph cluster. Dropping it stops its processes and removes its files.
 #[derive(Debug)]
 pub struct Ceph {
@@ -46,7 +60,12 @@ pub struct Ceph {
 impl Ceph {
     /// Starts the cluster in `dir`, with an image of `size` bytes. With `data_bytes`, each OSD has only that much space
     /// for data, and keeps its database in another file.
-    pub fn start(dir: &Path, size: ByteSize, data_bytes: Option<ByteSize>) -> anyhow::Result<Ceph> {
+    pub fn start(
+        dir: &Path,
+        size: ByteSize,
+        data_bytes: Option<ByteSize>,
+        mode: ConnectionMode,
+    ) -> anyhow::Result<Ceph> {
         for (program, package) in [
             ("ceph-mon", "ceph-mon"),
             ("ceph-mgr", "ceph-mgr"),
@@ -64,7 +83,7 @@ impl Ceph {
             image: size.0,
             data_bytes,
         };
-        ceph.monitor()?;
+        ceph.monitor(mode)?;
         for number in 0..OSDS {
             ceph.osd(number)?;
         }
@@ -127,12 +146,12 @@ impl Ceph {
         self.dir().join("ceph.conf")
     }
 
-    fn monitor(&mut self) -> anyhow::Result<()> {
+    fn monitor(&mut self, mode: ConnectionMode) -> anyhow::Result<()> {
         let dir = self.dir().to_path_buf();
         let fsid = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         // Use a separate address: a port that was free a moment ago may be the source port of another connection.
         let [.., high, low] = std::process::id().to_be_bytes();
-        let address = format!("127.77.{high}.{}:3300", low.max(1));
+        let address = format!("127.{}.{high}.{}:3300", NEXT_NETWORK.fetch_add(1, Relaxed), low.max(1));
         let osd_bytes = self
             .data_bytes
             .map_or(OSD_BYTES_MIN.max(self.image * 2), |bytes| bytes.0);
@@ -140,18 +159,25 @@ impl Ceph {
             Some(_) => format!("bluestore block db size = {DATABASE_BYTES}\nbluestore block db create = true\n"),
             None => String::new(),
         };
+        let mode = match mode {
+            ConnectionMode::Crc => "crc",
+            ConnectionMode::Secure => "secure",
+        };
         let path = dir.display();
         let conf = format!(
-            "[global]\nfsid = {fsid}mon host = {address}\nauth cluster required = none\nauth service required = none\n\
-             auth client required = none\nosd pool default size = {OSDS}\nosd pool default min size = 2\n\
+            "[global]\nfsid = {fsid}mon host = {address}\nms bind msgr1 = false\nms cluster mode = {mode}\n\
+             ms service mode = {mode}\nms client mode = {mode}\nosd pool default size = {OSDS}\n\
+             osd pool default min size = 2\n\
              osd crush chooseleaf type = 0\nosd crush update on start = false\nrun dir = {path}\n\
              admin socket = {path}/$name.asok\nlog file = {path}/$name.log\npid file = {path}/$name.pid\n\
              keyring = {path}/keyring\npublic network = 127.0.0.0/8\nmgr stats period = 1\nmgr tick period = 1\n\
              osd pool default pg autoscale mode = off\n[osd]\nosd data = {path}/osd$id\n{database}\
+             keyring = {path}/osd$id/keyring\n\
              osd objectstore = bluestore\nbluestore block size = {osd_bytes}\nbluestore block create = true\n\
              osd memory target = 2147483648\n[client]\nrbd cache = false\nrados mon op timeout = 30\n\
              [mon]\nmon data = {path}/mon\n\
-             mon initial members = a\nmgr data = {path}/mgr\n[mgr]\nmgr data = {path}/mgr\nmgr initial modules =\n"
+             mon initial members = a\nmgr data = {path}/mgr\n[mgr]\nmgr data = {path}/mgr\nmgr initial modules =\n\
+             keyring = {path}/mgr/keyring\n"
         );
         fs::write(self.conf(), conf)?;
         for part in ["mon", "mgr"] {
@@ -193,7 +219,15 @@ impl Ceph {
         if !answers {
             bail!("Ceph's monitor did not answer within {READY_BOUND:?}: {why}");
         }
+        self.create_key("mgr.x", "mgr")?;
         self.daemon("mgr", "ceph-mgr", "x")
+    }
+
+    /// Creates the key of a daemon, and writes it to the daemon's directory.
+    fn create_key(&self, name: &str, directory: &str) -> anyhow::Result<()> {
+        let caps = ["mon", "allow *", "osd", "allow *", "mgr", "allow *"];
+        let keyring = self.ceph(&[&["auth", "get-or-create", name], &caps[..]].concat())?;
+        Ok(fs::write(self.dir().join(directory).join("keyring"), keyring)?)
     }
 
     fn osd(&mut self, number: u32) -> anyhow::Result<()> {
@@ -202,6 +236,7 @@ impl Ceph {
         fs::create_dir_all(self.dir().join(format!("osd{number}")))?;
         let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         self.ceph(&["osd", "new", uuid.trim(), &id])?;
+        self.create_key(&name, &format!("osd{number}"))?;
         self.run("ceph-osd", &["-i", &id, "--mkfs", "--osd-uuid", uuid.trim()])?;
         let host = format!("host=h{number}");
         self.ceph(&["osd", "crush", "add", &name, "1.0", "root=default", &host])?;

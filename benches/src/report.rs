@@ -76,7 +76,7 @@ pub fn table(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
         "IO/s of each target (median of the rounds), mean and 99th percentile of latency, busy time of the whole machine per I/O with \
          the load's own;\nratios of IO/s: median (lowest–highest) of the rounds. Writes of raw and qemu-nbd are not durable when \
          answered, those of cairn, library and raw-dsync are.\nCairn's targets reach their devices over TCP and TLS, \
-         except unix. Ceph and Vitastor use TCP without TLS.\n",
+         except unix. Ceph and Vitastor use TCP, which only ceph-enc encrypts.\n",
     );
     out
 }

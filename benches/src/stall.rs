@@ -17,7 +17,7 @@ use cairn_testkit::inject::shim::{Effect, Rule, Shim};
 use cairn_testkit::nbd::Command;
 use cairn_testkit::{process, tools};
 
-use crate::ceph::Ceph;
+use crate::ceph::{Ceph, ConnectionMode};
 use crate::rebuild::hold;
 use crate::targets::build_cairn;
 
@@ -188,7 +188,7 @@ pub fn run(options: &StallOptions) -> anyhow::Result<()> {
 /// The same load on Ceph, with one of its three OSDs frozen and then killed.
 fn beside(dir: &Path, runtime_s: u32) -> anyhow::Result<()> {
     let size: ByteSize = SIZE.parse().expect("a size");
-    let ceph = Ceph::start(dir, size, None)?;
+    let ceph = Ceph::start(dir, size, None, ConnectionMode::Crc)?;
     let target = ceph.target();
     let span = format!("--size={}", size.0);
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &span];

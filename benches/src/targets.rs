@@ -18,7 +18,7 @@ use cairn_testkit::{scrape, tools};
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
 use clap::ValueEnum;
 
-use crate::ceph::Ceph;
+use crate::ceph::{Ceph, ConnectionMode};
 use crate::cost::Role;
 use crate::floor::Floor;
 use crate::guest::Access;
@@ -68,6 +68,8 @@ pub enum Kind {
     QemuNbd,
     /// An image of Ceph with three replicas. A write is durable on all three when answered.
     Ceph,
+    /// The same, with all connections encrypted.
+    CephEncrypted,
     /// An image of Vitastor with three replicas, on memory only. A write is on all three when answered.
     Vitastor,
     /// Only the sockets, encryption, checksums and file I/O of three replicas, on memory only. It stores nothing.
@@ -134,15 +136,16 @@ impl Setup {
 impl Kind {
     /// Whether it is another storage system.
     pub fn is_peer(self) -> bool {
-        matches!(self, Kind::Ceph | Kind::Vitastor)
+        matches!(self, Kind::Ceph | Kind::CephEncrypted | Kind::Vitastor)
     }
 
     /// Whether [`Up::lose_replica`] can start a rebuild on it.
     pub fn can_rebuild(self) -> bool {
-        matches!(
-            self,
-            Kind::Cairn | Kind::CairnVhost | Kind::CairnUnix | Kind::CairnBefore | Kind::Ceph | Kind::Vitastor
-        )
+        self.is_peer()
+            || matches!(
+                self,
+                Kind::Cairn | Kind::CairnVhost | Kind::CairnUnix | Kind::CairnBefore
+            )
     }
 
     /// Whether it is a cluster of Cairn's.
@@ -176,6 +179,7 @@ impl Kind {
             Kind::RawDsync3 => "3-dsync",
             Kind::QemuNbd => "qemu-nbd",
             Kind::Ceph => "ceph",
+            Kind::CephEncrypted => "ceph-enc",
             Kind::Vitastor => "vitastor",
             Kind::Floor => "floor",
         }
@@ -259,9 +263,13 @@ impl Up {
 pub fn bring_up(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up> {
     match kind {
         _ if kind.is_cairn() => bring_up_cairn(kind, setup, cairn),
-        Kind::Ceph => {
+        Kind::Ceph | Kind::CephEncrypted => {
+            let mode = match kind {
+                Kind::CephEncrypted => ConnectionMode::Secure,
+                _ => ConnectionMode::Crc,
+            };
             let data_bytes = (setup.condition == Condition::Aged).then(|| setup.device_size());
-            let ceph = Ceph::start(&setup.dir, setup.size, data_bytes)?;
+            let ceph = Ceph::start(&setup.dir, setup.size, data_bytes, mode)?;
             Ok(peer(kind, Access::Rbd(ceph.conf()), ceph.processes(), Peer::Ceph(ceph)))
         }
         Kind::Vitastor | Kind::Floor if setup.medium == Medium::Disk => {

@@ -1,6 +1,7 @@
 //! An in-process cluster of one client and three nodes, without sockets and with fixed metadata.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use cairn_chaos::sim::wire;
@@ -23,13 +24,14 @@ use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::quorum::Quorums;
+use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::host::{self, DeviceHost, HostAction, HostConfig, HostEvent};
 use cairn_storage_node::store::{FormatParams, Store, StoreLimits};
 
 use crate::store::content::Content;
 use crate::store::disk::{Disk as _, NullDevice, written};
-use crate::store::driven::{VOLUME, now, open_on_null_device};
+use crate::store::driven::{VOLUME, open_on_null_device};
 use crate::store::work::{Target, Work};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
@@ -38,6 +40,10 @@ const HANDLE: VolumeHandle = VolumeHandle(1);
 const COPIES: u8 = 3;
 /// Number of turns without a response after which a wait fails.
 const TURNS_MAX: u32 = 100_000;
+/// The time that each turn takes. Time is virtual, so that timers fire equally often on any machine and under valgrind.
+const TURN: Duration = Duration::from_micros(100);
+/// The time of the first turn. It is later than any real time at which a store has been opened.
+const START: Time = Time::from_nanos(3600 * 1_000_000_000);
 
 struct Node {
     host: DeviceHost<Store>,
@@ -46,6 +52,7 @@ struct Node {
 
 /// One client core and three storage nodes, connected in memory.
 pub struct Cluster {
+    now: Time,
     core: ClientCore,
     nodes: Vec<Node>,
     /// Index of the node at the other end of each connection.
@@ -100,9 +107,10 @@ impl Cluster {
             volume: HANDLE,
             description: volume,
         };
-        core.handle(now(), open);
+        core.handle(START, open);
         let nodes = (0..COPIES).map(|node| Node::start(node, blocks));
         Ok(Cluster {
+            now: START,
             core,
             nodes: nodes.collect::<Result<_, _>>()?,
             conns: BTreeMap::new(),
@@ -126,7 +134,8 @@ impl Cluster {
         for place in 0..self.nodes.len() {
             self.serve(place);
         }
-        let at = now();
+        self.now += TURN;
+        let at = self.now;
         if self.core.poll_timeout().is_some_and(|until| until <= at) {
             self.core.handle_timeout(at);
         }
@@ -171,7 +180,7 @@ impl Cluster {
                 request: request.request,
                 result: Ok(meta_says(&request)),
             };
-            self.core.handle(now(), Event::Meta(answer));
+            self.core.handle(self.now, Event::Meta(answer));
         }
     }
 
@@ -182,8 +191,8 @@ impl Cluster {
             conn: peer,
             remote: None,
         };
-        self.nodes[place].host.handle(now(), connected);
-        self.core.handle(now(), Event::Connected { conn });
+        self.nodes[place].host.handle(self.now, connected);
+        self.core.handle(self.now, Event::Connected { conn });
     }
 
     /// Encodes a message once for all recipients, each of which decodes it.
@@ -196,7 +205,7 @@ impl Cluster {
             let conn = host::ConnId(conn.0);
             self.nodes[place]
                 .host
-                .handle(now(), HostEvent::Frame { conn, envelope });
+                .handle(self.now, HostEvent::Frame { conn, envelope });
         }
     }
 
@@ -213,7 +222,7 @@ impl Cluster {
                         self.frames += 1;
                         let envelope = wire::decode(&envelope.encode()).expect("what was encoded is decoded");
                         let conn = ConnId(conn.0);
-                        self.core.handle(now(), Event::Frame { conn, envelope });
+                        self.core.handle(self.now, Event::Frame { conn, envelope });
                     }
                     other => self.failed = Some(format!("a node wants {other:?}")),
                 }
@@ -222,7 +231,7 @@ impl Cluster {
                 return;
             }
             while let Some(done) = node.disk.completion() {
-                node.host.handle(now(), HostEvent::Disk(done));
+                node.host.handle(self.now, HostEvent::Disk(done));
             }
         }
     }
@@ -246,7 +255,7 @@ impl Node {
         // Leave room for overwrites, which allocate before the old blocks are freed.
         let (disk, store) = open_on_null_device(blocks * 4 + (1 << 16), limits, params)?;
         let host = DeviceHost::new(
-            now(),
+            START,
             HostConfig::new(CLUSTER, KEY.root().public().into(), device),
             store,
         );
@@ -314,7 +323,7 @@ impl Target for Cluster {
         };
         let volume = HANDLE;
         let op = OpId(id as u64);
-        self.core.handle(now(), Event::Submit { volume, op, request });
+        self.core.handle(self.now, Event::Submit { volume, op, request });
     }
 
     fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {

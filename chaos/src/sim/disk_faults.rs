@@ -499,6 +499,9 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use cairn_proto::ids::ChunkIndex;
+    use cairn_proto::units::BlockRange;
+
     use super::*;
     use crate::sim::trace::Trace;
 
@@ -566,5 +569,46 @@ mod tests {
         world.disks[disk].device = intact;
         world.disks[disk].flip_bit(at, 8 * 40);
         world.probe(last_write, 0)
+    }
+
+    #[test]
+    fn replica_with_damaged_index_is_rebuilt_from_a_full_device() -> Result<(), Violation> {
+        let mut options = cluster_options(Planted::Nothing);
+        options.set_copies(2);
+        // Neither the size of the volume nor the used space of the full device shows that the replica fits on a spare.
+        options.volumes[0].bytes = options.disk.bytes.next_multiple_of(1 << 20);
+        let mut world = World::new(options, Trace::new(Keep::Hash));
+        world.set_up()?;
+        let session = world.open(0, 0)?;
+        world.await_step("the volume opens", |world| {
+            world.sessions[session].phase == SessionPhase::Open
+        })?;
+        (0..EARLIER_WRITES).try_for_each(|write| world.write_block(session, write % BLOCKS))?;
+        let group = world.group_at(0, 0);
+        let [damaged, full] = world.in_sync_nodes(group).unwrap()[..] else {
+            panic!("the volume does not have two replicas");
+        };
+        world.fill(full, true);
+        world.pass(REPORT_INTERVAL)?;
+
+        world.kill(Process::Node(damaged), true);
+        let first_block = BlockRange::new(ChunkIndex(0), 0, 1).unwrap();
+        let is_its_index = |at: &DeviceBlock| {
+            let mut image = world.disks[usize::from(damaged)].device.clone();
+            image.flip_bit(*at, 8 * 40);
+            let opened = world.setup.inspect_device(damaged, image);
+            opened.is_ok_and(|mut it| it.is_index_damaged(group, first_block))
+        };
+        let page = world.places_of(damaged, Target::Index).into_iter().find(is_its_index);
+        world.disks[usize::from(damaged)].flip_bit(page.expect("an index page has the block"), 8 * 40);
+        world.start(Process::Node(damaged))?;
+        // With two replicas the holder can't eject one, so this overwrite waits until a spare has a copy.
+        world.write_block(session, 0)?;
+
+        let members = world.in_sync_nodes(group).unwrap();
+        assert!(members.len() == 2 && !members.contains(&damaged), "{members:?}");
+        assert_eq!(world.setup.full_nodes(), [full]);
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        Ok(())
     }
 }

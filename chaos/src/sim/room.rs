@@ -49,8 +49,7 @@ impl World {
     }
 
     /// Gives the device that is still full free space again, if the loss of another device has left a group without a
-    /// write quorum. The full device may be the only possible substitute. Or it may hold the only replica, which then
-    /// seems too large for any spare, because most simulated nodes report only the usage of their whole device.
+    /// write quorum. The full device may be the only possible substitute.
     pub(super) fn free_devices_for_lost_ones(&mut self) -> Result<(), Violation> {
         if self.setup.full_nodes().is_empty() || !(self.options.loss || self.setup.has_renewed()) {
             return Ok(());

@@ -26,7 +26,7 @@ use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
     BackgroundConfig, CheckOutcome, CommitVerdict, ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent,
-    HostStatus, PeerId, Policy, RemotePeer, ReplicaStore, VerificationTask, WriteCheck,
+    HostStatus, PeerId, Policy, RemotePeer, ReplicaStore, Usage, VerificationTask, WriteCheck,
 };
 use cairn_storage_node::store::{NoteSubject, OpenError, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 use cairn_testkit::rng::Rng;
@@ -106,6 +106,7 @@ trait Host: Any {
     fn status(&self) -> HostStatus;
     fn durable_incarnation(&self) -> Option<&IncarnationCard>;
     fn inventory(&self) -> Vec<HeldReplica>;
+    fn usage(&self) -> Usage;
     fn frozen(&self, group: GroupId) -> Version;
     fn marks(&mut self, now: Time, questions: &[Mark]) -> Vec<Mark>;
     fn check_writes(&mut self, now: Time, checks: &[WriteCheck]) -> Vec<CheckOutcome>;
@@ -133,6 +134,9 @@ impl<S: ReplicaStore + 'static> Host for DeviceHost<S> {
     }
     fn inventory(&self) -> Vec<HeldReplica> {
         DeviceHost::inventory(self)
+    }
+    fn usage(&self) -> Usage {
+        DeviceHost::usage(self)
     }
 
     fn frozen(&self, group: GroupId) -> Version {
@@ -735,16 +739,21 @@ impl NodeActor {
         (capacity * BLOCK_BYTES as u64, used * BLOCK_BYTES as u64)
     }
 
+    /// Returns the size in bytes that the node reports for each of its replicas, or `None` if it reports no sizes.
+    ///
+    /// Without a report, the leader assumes that a replica may be as large as the used space of its device. That is
+    /// close enough unless the device is full: all of its replicas would then seem too large for any spare.
     fn usage(&self) -> Option<Vec<(GroupId, u64)>> {
-        let (Some(sizes), Stage::Serving(host)) = (self.setup.sizes, &self.stage) else {
-            return None;
-        };
-        Some(
-            host.inventory()
-                .iter()
-                .map(|held| (held.group, sizes.of_group(held.group)))
-                .collect(),
-        )
+        let Stage::Serving(host) = &self.stage else { return None };
+        if let Some(sizes) = self.setup.sizes {
+            let groups = host.inventory().into_iter().map(|held| held.group);
+            return Some(groups.map(|group| (group, sizes.of_group(group))).collect());
+        }
+        let is_full = host.status().capacity_blocks == 0;
+        is_full.then(|| {
+            let replicas = host.usage().into_iter();
+            Vec::from_iter(replicas.map(|(group, usage)| (group, usage.stored_blocks * BLOCK_BYTES as u64)))
+        })
     }
 
     /// Returns the id that distinguishes this run of the process from others.

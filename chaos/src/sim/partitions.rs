@@ -26,6 +26,9 @@ const REPORT_BOUND: Duration = Duration::from_secs(70);
 /// Virtual time in which a replica must move off an unreachable node. The checks also watch for this long that no wrong
 /// move happens. It includes `REBUILD_AFTER_MAX`.
 const MOVE_BOUND: Duration = Duration::from_secs(90);
+/// Virtual time in which the leader acts on a client's failing path: the client notices the failure, and then reports
+/// it for 10 s.
+const NOTICE_BOUND: Duration = Duration::from_secs(20);
 /// Upper limit on the setting `rebuild-after` in these seeds, unless a faulty disk needs a longer one.
 const REBUILD_AFTER_MAX: Duration = Duration::from_secs(10);
 /// Virtual time in which a client replaces the connections that it has lost.
@@ -272,11 +275,24 @@ impl World {
         for node in 0..self.options.nodes {
             self.cut_path(subject, subject.client, node);
         }
+        self.check_no_replica_moves(subject)
+    }
+
+    /// Checks that the group of `subject` gets no new device, after its client has just been cut off. The leader learns
+    /// of that only after `NOTICE_BOUND`, and until then it may still start a balancing move (rules NP1 and NP2).
+    fn check_no_replica_moves(&mut self, subject: &Subject) -> Result<(), Violation> {
         let listed = |world: &World| BTreeSet::from_iter(world.group_of(subject).listed_devices().copied());
-        let before = listed(self);
-        if self.pass_until(self.move_bound(), |world| !listed(world).is_subset(&before))? {
-            let message = format!("{before:?} has become {:?}", self.group_of(subject));
-            return Err(self.broken("a client that is cut off moves no replica", message));
+        let mut allowed = listed(self);
+        let cut_at = self.now();
+        while self.now() < cut_at + self.move_bound() {
+            self.pass(POLL)?;
+            if self.now() <= cut_at + NOTICE_BOUND {
+                allowed.extend(self.group_of(subject).optional_move().map(|it| it.to));
+            }
+            if !listed(self).is_subset(&allowed) {
+                let message = format!("{allowed:?} has become {:?}", self.group_of(subject));
+                return Err(self.broken("a client that is cut off moves no replica", message));
+            }
         }
         Ok(())
     }

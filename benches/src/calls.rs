@@ -14,6 +14,36 @@ const TOLD_AFTER: Duration = Duration::from_millis(600);
 /// Name prefix of the kernel's io_uring worker threads.
 const WORKER: &str = "iou-";
 
+/// A thread of a running process.
+#[derive(Debug)]
+pub(crate) struct Thread {
+    pub(crate) id: i32,
+    pub(crate) name: String,
+    /// Its voluntary context switches so far.
+    pub(crate) sleeps: u64,
+}
+
+impl Thread {
+    /// Whether the kernel has started it for io_uring.
+    pub(crate) fn is_kernel_worker(&self) -> bool {
+        self.name.starts_with(WORKER)
+    }
+}
+
+/// Lists the threads of a process. One that exits meanwhile is left out.
+pub(crate) fn threads(pid: i32) -> impl Iterator<Item = Thread> {
+    let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    entries.flatten().filter_map(|entry| {
+        let status = fs::read_to_string(entry.path().join("status")).ok()?;
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        Some(Thread {
+            id: entry.file_name().to_str()?.parse().ok()?,
+            name: field("Name:")?.to_string(),
+            sleeps: field("voluntary_ctxt_switches:")?.parse().ok()?,
+        })
+    })
+}
+
 /// Cumulative wake-up count of each thread at one point in time, with the name under which the thread is aggregated.
 #[derive(Debug)]
 pub struct WakeUps(BTreeMap<(i32, i32), (String, u64)>);
@@ -24,24 +54,12 @@ impl WakeUps {
     pub fn now(roles: &[Role]) -> WakeUps {
         let mut threads = BTreeMap::new();
         for (role, pid) in roles {
-            let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
-            for entry in entries.flatten() {
-                let tid = entry.file_name().to_str().and_then(|name| name.parse().ok());
-                // The thread may have exited since it was listed.
-                let Ok(status) = fs::read_to_string(entry.path().join("status")) else {
-                    continue;
+            for thread in self::threads(*pid) {
+                let name = match thread.is_kernel_worker() {
+                    true => format!("{role}' workers"),
+                    false => role.to_string(),
                 };
-                let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-                let count = field("voluntary_ctxt_switches:").and_then(|word| word.parse().ok());
-                let is_worker = field("Name:").is_some_and(|name| name.starts_with(WORKER));
-                let name = if is_worker {
-                    format!("{role}' workers")
-                } else {
-                    role.to_string()
-                };
-                if let (Some(tid), Some(count)) = (tid, count) {
-                    threads.insert((*pid, tid), (name, count));
-                }
+                threads.insert((*pid, thread.id), (name, thread.sleeps));
             }
         }
         WakeUps(threads)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use cairn_allocator as _;
 use cairn_benches::backups::{self, BackupsOptions};
 use cairn_benches::compression::{self, CompressionOptions};
+use cairn_benches::counts::{self, CountsOptions};
 use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::link::{self, LinkOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
@@ -45,6 +46,8 @@ enum Benches {
     Fio(FioArguments),
     /// A volume through the library beside the same through NBD. Example: cairn-benches volume --rounds 5
     Volume(VolumeArguments),
+    /// What real processes do for a request, in counts; needs root. Example: cairn-benches counts
+    Counts(CountsOptions),
     /// What an idle cluster costs, and an I/O as work grows. Example: cairn-benches scale
     Scale(ScaleArguments),
     /// What metadata servers compute in a large cluster. Example: cairn-benches meta
@@ -295,6 +298,7 @@ pub(crate) fn main() -> ExitCode {
             dir: arguments.cluster.dir,
             cairn: arguments.cluster.cairn,
         }),
+        Benches::Counts(options) => counts::run(&options),
         Benches::Meta(options) => meta::run(&options),
         Benches::Model(options) => model::run(&options),
         Benches::Limits(options) => limits::run(&options),

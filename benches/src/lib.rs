@@ -7,6 +7,7 @@
 //!   the table and the JSON, and [`aims`] checks the results against the performance goals.
 //! - [`guest`] puts a load on any of these systems, and [`library`] on Cairn's client library.
 //! - [`floor`] is a target that does only the work that no replicated store can avoid.
+//! - [`counts`] counts what real processes do for a request, and [`ratchet`] keeps such counts from rising.
 //! - [`scale`] measures the cost of an idle cluster, and the cost per I/O as the cluster's workload grows.
 //! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
 //! - [`store`] compares the store of one device with the raw device.
@@ -25,6 +26,7 @@ pub mod calls;
 pub mod ceph;
 pub mod compression;
 pub mod cost;
+pub mod counts;
 pub mod floor;
 pub mod guest;
 pub mod library;
@@ -40,6 +42,7 @@ pub mod neighbours;
 pub mod nvme;
 pub mod path;
 mod quiet_guest;
+pub mod ratchet;
 pub mod rebuild;
 mod rebuilding;
 pub mod report;

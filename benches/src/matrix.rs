@@ -91,10 +91,16 @@ const fn case(name: &'static str, pattern: Pattern, kib: u32, depth: usize) -> C
 
 /// Sequential writes of 1 MiB.
 pub(crate) const LARGE_WRITES: Case = case("seqwrite-1m-qd8", Pattern::Write, 1024, 8);
+/// Sequential reads of 1 MiB, of data that was written in order.
+pub(crate) const LARGE_READS: Case = case("seqread-order-qd8", Pattern::Read, 1024, 8);
+/// Random reads at queue depth 1.
+pub(crate) const SMALL_READS: Case = case("randread-4k-qd1", Pattern::RandomRead, 4, 1);
+/// Random reads at queue depth 64.
+pub(crate) const DEEP_READS: Case = case("randread-4k-qd64", Pattern::RandomRead, 4, 64);
 /// Random writes at queue depth 1.
 pub(crate) const SMALL_WRITES: Case = case("randwrite-4k-qd1", Pattern::RandomWrite, 4, 1);
 /// Random writes at queue depth 64.
-const DEEP_WRITES: Case = case("randwrite-4k-qd64", Pattern::RandomWrite, 4, 64);
+pub(crate) const DEEP_WRITES: Case = case("randwrite-4k-qd64", Pattern::RandomWrite, 4, 64);
 /// Random writes that quickly use all space of a device.
 const FILLING_WRITES: Case = case("fill", Pattern::RandomWrite, 64, 16);
 
@@ -102,13 +108,13 @@ const FILLING_WRITES: Case = case("fill", Pattern::RandomWrite, 64, 16);
 /// that random writes have fragmented, on targets that never write in place.
 pub const CASES: [Case; 10] = [
     LARGE_WRITES,
-    case("seqread-order-qd8", Pattern::Read, 1024, 8),
+    LARGE_READS,
     case("scan-order-qd1", Pattern::Read, 128, 1),
     SMALL_WRITES,
     case("randwrite-4k-qd16", Pattern::RandomWrite, 4, 16),
     DEEP_WRITES,
-    case("randread-4k-qd1", Pattern::RandomRead, 4, 1),
-    case("randread-4k-qd64", Pattern::RandomRead, 4, 64),
+    SMALL_READS,
+    DEEP_READS,
     case("scan-128k-qd1", Pattern::Read, 128, 1),
     case("seqread-1m-qd8", Pattern::Read, 1024, 8),
 ];

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use cairn_benches::path::{self, PathOptions};
+use cairn_benches::ratchet::RatchetOptions;
 use clap::Parser;
 
 /// Measures all that a client and three nodes compute for an I/O, in one process and without a kernel. Prints JSON.
@@ -13,11 +14,13 @@ struct Arguments {
     /// Count instructions and allocations per I/O of a row of cases, with valgrind.
     #[arg(long)]
     instructions: bool,
+    #[command(flatten)]
+    ratchet: RatchetOptions,
     /// Write.
-    #[arg(long, required_unless_present_any = ["read", "instructions"])]
+    #[arg(long, required_unless_present_any = ["read", "instructions"], conflicts_with = "ratchet")]
     write: bool,
     /// Write all of the span once, then read.
-    #[arg(long, conflicts_with = "write")]
+    #[arg(long, conflicts_with_all = ["write", "ratchet"])]
     read: bool,
     /// Operations in flight.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -45,7 +48,7 @@ pub(crate) fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let figures = match arguments.instructions {
-        true => path::count::run()?,
+        true => path::count::run(&arguments.ratchet)?,
         false => path::run(&PathOptions {
             write: !arguments.read,
             depth: arguments.depth.into(),

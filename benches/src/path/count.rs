@@ -7,6 +7,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Value, json};
 
 use super::PathOptions;
+use crate::ratchet::{Count, RatchetOptions, Tolerance};
 
 /// Operations of the shorter run.
 const COUNT: u64 = 4000;
@@ -33,9 +34,9 @@ struct Taken {
 /// Counts every case and prints a table.
 ///
 /// # Errors
-/// valgrind is not installed, or a run failed.
-pub fn run() -> anyhow::Result<Value> {
-    let mut found = Vec::new();
+/// valgrind is not installed, a run failed, or a count differs from the recorded one.
+pub fn run(ratchet: &RatchetOptions) -> anyhow::Result<Value> {
+    let (mut found, mut gated) = (Vec::new(), Vec::new());
     println!(
         "{:<12} {:>18} {:>18} {:>18}",
         "case", "instructions", "allocations", "bytes allocated"
@@ -64,7 +65,15 @@ pub fn run() -> anyhow::Result<Value> {
             "allocations_per_op": allocations,
             "allocated_bytes_per_op": bytes,
         }));
+        for (quantity, value) in [("instructions", instructions), ("allocations", allocations)] {
+            gated.push(Count {
+                name: format!("{name} {quantity}"),
+                value,
+                tolerance: Tolerance::Exact,
+            });
+        }
     }
+    ratchet.apply(&std::env::current_exe()?, &gated)?;
     Ok(Value::Array(found))
 }
 

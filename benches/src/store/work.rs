@@ -139,6 +139,32 @@ pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> anyhow::Result<Fi
     })
 }
 
+/// Runs a load in bursts: it submits as many operations as the load's depth, waits for all of them, and pauses. Returns
+/// the number of operations.
+///
+/// # Errors
+/// An operation failed.
+pub fn run_in_bursts(target: &mut dyn Target, load: &Load, seed: u64, pause: Duration) -> anyhow::Result<u64> {
+    let mut source = Source::new(load, seed);
+    let start = Instant::now();
+    let mut done = Vec::new();
+    loop {
+        let burst = Vec::from_iter((0..load.depth).map_while(|_| source.next(start.elapsed())));
+        if burst.is_empty() {
+            return Ok(source.given);
+        }
+        let mut in_flight = burst.len();
+        for (id, work) in burst.into_iter().enumerate() {
+            target.submit(id, work);
+        }
+        while in_flight > 0 {
+            target.wait(&mut done)?;
+            in_flight -= done.drain(..).count();
+        }
+        std::thread::sleep(pause);
+    }
+}
+
 /// Busy time of this thread so far.
 pub fn thread_cpu() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);

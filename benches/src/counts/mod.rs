@@ -1,0 +1,210 @@
+//! Counts what an export and three nodes do for one request of a guest: copies, allocations, system calls and more.
+//! Unlike times, these counts nearly repeat, so they can be compared between commits and between machines.
+//!
+//! The processes are real ones, with TCP and TLS. So that the counts repeat, busy polling is off, and the guest submits
+//! a whole queue at once and waits for all of it.
+
+mod meters;
+mod quantity;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::ensure;
+use cairn_cli::config::Span;
+use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+
+use self::meters::{Meter, Preload};
+use self::quantity::{CASES, Quantity};
+use crate::guest::vhost::Guest;
+use crate::matrix::{Case, DEEP_WRITES, LARGE_WRITES};
+use crate::ratchet::{self, RatchetOptions, Tolerance};
+use crate::store::work::{self, Load, Stop};
+use crate::targets::{self, Medium, VOLUME};
+
+const VOLUME_SIZE: ByteSize = ByteSize(64 << 20);
+const DEVICE_SIZE: ByteSize = ByteSize(256 << 20);
+/// The guest's pause after each queue, in which the third replica finishes its writes.
+const PAUSE: Duration = Duration::from_micros(500);
+/// The time that the processes get to finish the work of a run.
+const SETTLE: Duration = Duration::from_millis(100);
+/// The processes whose counts are summed, by the start of their names.
+const ROLES: [&str; 2] = ["export", "node"];
+
+/// What to run.
+#[derive(clap::Args, Debug)]
+pub struct CountsOptions {
+    /// Devices in each node. Each number, separated by commas, gets a cluster of its own.
+    #[arg(long, value_delimiter = ',', default_value = "1,2", value_parser = clap::value_parser!(u8).range(1..=8))]
+    pub devices: Vec<u8>,
+    /// How often each case runs. The lowest count is reported, because a busy machine raises counts.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// What the devices lie on. The goals are for memory.
+    #[arg(long, value_enum, default_value = "memory")]
+    pub medium: Medium,
+    /// The `cairn` program; built in the profile of this one when not given.
+    #[arg(long)]
+    pub cairn: Option<PathBuf>,
+    /// The comparison with recorded counts.
+    #[command(flatten)]
+    pub ratchet: RatchetOptions,
+}
+
+/// The counts for one request, by quantity and name of the case. Each has the parts of [`ROLES`].
+type Counts = BTreeMap<(Quantity, &'static str), [f64; ROLES.len()]>;
+
+/// Prints a table for each number of devices.
+///
+/// # Errors
+/// The user is not root, a tool is missing, a request fails, or a count differs from the recorded one.
+pub fn run(options: &CountsOptions) -> anyhow::Result<()> {
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "the kernel's counters need root: run this command with sudo"
+    );
+    let cairn = options.cairn.clone().map_or_else(targets::build_cairn, Ok)?;
+    let preload = Preload::build()?;
+    let mut gated = Vec::new();
+    for devices in &options.devices {
+        eprintln!("counting with {devices} devices in each node");
+        let cluster = start_cluster(&cairn, *devices, options.medium, &preload)?;
+        let counts = count(&cluster, &preload, options.rounds)?;
+        println!("Devices in each node: {devices}\n\n{}", table(&counts));
+        gated.extend(for_ratchet(&counts, *devices));
+    }
+    println!("Each cell has the sum for the export and the nodes, and the export's part in brackets.");
+    options.ratchet.apply(&cairn, &gated)
+}
+
+fn start_cluster(cairn: &Path, devices: u8, medium: Medium, preload: &Preload) -> anyhow::Result<Dev> {
+    let dir = medium.default_dir();
+    targets::check_room(&dir, ByteSize(3 * u64::from(devices) * DEVICE_SIZE.0))?;
+    let mut options = DevOptions::new(cairn)
+        .local_tls(true)
+        .volumes(&[&format!("{VOLUME}:1M")])
+        .device_size(&DEVICE_SIZE.0.to_string())
+        .args(&["--metas", "1", "--export-threads", "1"]);
+    options.env.extend(preload.environment());
+    let mut cluster = Dev::start(options, DevDir::new(&dir)?)?;
+    targets::add_devices(&mut cluster, devices)?;
+    if medium == Medium::Memory {
+        targets::stop_flushing(&mut cluster)?;
+    }
+    for role in ROLES {
+        targets::reconfigure(&mut cluster, role, |config| {
+            config.process.busy_poll = Some(Span(Duration::ZERO));
+        })?;
+    }
+    targets::create_anew(&cluster, VOLUME_SIZE, &[])?;
+    Ok(cluster)
+}
+
+fn count(cluster: &Dev, preload: &Preload, rounds: u32) -> anyhow::Result<Counts> {
+    let pids = ROLES.map(|role| {
+        let parts = cluster.pids().into_iter().filter(|(part, _)| part.starts_with(role));
+        Vec::from_iter(parts.map(|(_, pid)| pid))
+    });
+    let fill = LARGE_WRITES.load(VOLUME_SIZE, Stop::Once);
+    let mut guest = Guest::connect(&cluster.vhost_socket(VOLUME), load_of(&DEEP_WRITES).depth, fill.blocks)?;
+    let mut counts = Counts::new();
+    // The first pass also starts all threads that the probes of the second must cover.
+    for is_probing in [false, true] {
+        // These writes use all space of the devices once, and leave the volume in order.
+        for _ in 0..DEVICE_SIZE.0 / VOLUME_SIZE.0 {
+            work::run(&mut guest, &fill, 0)?;
+        }
+        let open = |pids: &Vec<i32>| match is_probing {
+            true => Meter::probing(pids),
+            false => Meter::passive(pids, preload),
+        };
+        let mut meters = pids.iter().map(open).collect::<anyhow::Result<Vec<_>>>()?;
+        for case in &CASES {
+            for round in 0..=rounds {
+                let found = count_run(&mut guest, case, round.into(), &mut meters)?;
+                // Round 0 only warms caches and buffer pools up.
+                if round > 0 {
+                    keep_lowest(&mut counts, found);
+                }
+            }
+        }
+    }
+    Ok(counts)
+}
+
+fn load_of(case: &Case) -> Load {
+    let load = case.load(VOLUME_SIZE, Stop::Once);
+    let queues = match (load.blocks, load.depth) {
+        (1, 1) => 1000,
+        (1, _) => 100,
+        _ => 16,
+    };
+    case.load(VOLUME_SIZE, Stop::Operations(queues * load.depth as u64))
+}
+
+/// Runs a case once, and returns its counts. `meters` has one meter for each of [`ROLES`].
+fn count_run(guest: &mut Guest, case: &Case, seed: u64, meters: &mut [Meter<'_>]) -> anyhow::Result<Counts> {
+    let load = load_of(case);
+    let before = meters.iter_mut().map(Meter::read).collect::<anyhow::Result<Vec<_>>>()?;
+    let requests = work::run_in_bursts(guest, &load, seed, PAUSE)? as f64;
+    std::thread::sleep(SETTLE);
+    let mut counts = Counts::new();
+    for (role, meter) in meters.iter_mut().enumerate() {
+        for (quantity, total) in meter.read()?.since(&before[role]) {
+            let count = total as f64 / requests / quantity.divisor(load.blocks);
+            counts.entry((quantity, case.name)).or_default()[role] = count;
+        }
+    }
+    Ok(counts)
+}
+
+fn keep_lowest(lowest: &mut Counts, found: Counts) {
+    for (key, parts) in found {
+        let kept = lowest.entry(key).or_insert(parts);
+        if total(&parts) < total(kept) {
+            *kept = parts;
+        }
+    }
+}
+
+fn total(parts: &[f64]) -> f64 {
+    parts.iter().sum()
+}
+
+fn table(counts: &Counts) -> String {
+    let mut out = format!("| for a request | {} |\n", CASES.map(|case| case.name).join(" | "));
+    out += &format!("|---|{}\n", "---|".repeat(CASES.len()));
+    for quantity in BTreeSet::from_iter(counts.keys().map(|(quantity, _)| *quantity)) {
+        let cells = CASES.iter().enumerate().map(|(index, case)| {
+            let parts = counts.get(&(quantity, case.name)).copied().unwrap_or_default();
+            let (sum, export) = (total(&parts), parts[0]);
+            match quantity.goals().map(|goals| goals[index]) {
+                Some(goal) if sum > goal => format!("**{sum:.2}** ({export:.2}); goal {goal}"),
+                Some(goal) => format!("{sum:.2} ({export:.2}); goal {goal}"),
+                None => format!("{sum:.2} ({export:.2})"),
+            }
+        });
+        out += &format!("| {} | {} |\n", quantity.name(), Vec::from_iter(cells).join(" | "));
+    }
+    out
+}
+
+fn for_ratchet(counts: &Counts, devices: u8) -> Vec<ratchet::Count> {
+    let mut gated = Vec::new();
+    for case in &CASES {
+        let of_case = counts.iter().filter(|((_, name), _)| *name == case.name);
+        for ((quantity, _), parts) in of_case.filter(|((quantity, _), _)| quantity.goals().is_some()) {
+            gated.push(ratchet::Count {
+                name: format!("devices={devices} {} {}", case.name, quantity.name()),
+                value: total(parts),
+                tolerance: match quantity.is_steady(load_of(case).depth) {
+                    true => Tolerance::Steady,
+                    false => Tolerance::Noisy,
+                },
+            });
+        }
+    }
+    gated
+}

@@ -107,6 +107,11 @@ pub(super) struct ReportState {
     pub(super) mark: u64,
     /// Time since which all groups have been healthy.
     pub(super) healthy_since: Option<Time>,
+    /// Whether the metadata servers have asked this attachment to flatten the volume, or to send a changed snapshot
+    /// table to its devices.
+    pub(super) has_task: bool,
+    /// Time since which a repair worker has had no replica to repair.
+    pub(super) repaired_since: Option<Time>,
     /// Total number of blocks, as of the last status report, that reads have written back to the replicas. A read
     /// served before the replicas were compared does that so that later reads can't return older data (rule 70).
     pub(super) written_back_blocks: u64,
@@ -173,6 +178,8 @@ impl Attachment {
                 last_at: None,
                 mark: 0,
                 healthy_since: None,
+                has_task: false,
+                repaired_since: None,
                 written_back_blocks: 0,
             },
         }
@@ -226,6 +233,11 @@ impl Attachment {
         let replicas = self.coordinator.settings().replicas;
         let mut groups = self.coordinator.status().into_iter();
         groups.all(|group| is_healthy(&group, replicas.into()))
+    }
+
+    /// Returns whether every group is healthy, except that it may lack replicas that are not being copied.
+    pub(super) fn is_healthy_or_degraded(&self) -> bool {
+        self.coordinator.status().iter().all(|group| is_healthy(group, 0))
     }
 
     /// Returns whether write access could be renewed under a new generation number almost without stalling I/O: all

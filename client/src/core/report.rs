@@ -2,6 +2,7 @@
 //! a repair worker is finished.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use cairn_proto::checksum::element_hash;
 use cairn_proto::message::{Envelope, Message};
@@ -11,7 +12,7 @@ use cairn_proto::time::Time;
 use super::ClientCore;
 use super::api::{Action, Advice, AttachmentReport, Conns, VolumeDescription, VolumeHandle};
 use super::limits::{CUT_OFF_AFTER, CUT_OFF_PING_PAUSE, REPORT_SOON, REPORTED_GROUPS_MAX, REPORTS_MAX};
-use super::phase::Phase;
+use super::phase::{Attachment, Phase};
 use super::volume::Volume;
 use super::waits::compared_percent;
 
@@ -56,6 +57,23 @@ fn mark_of(report: &AttachmentReport) -> u64 {
     element_hash(head.into_iter().chain(groups).chain(initiators))
 }
 
+/// Returns for how long a repair worker has had no replica to repair, or `None` if it has one.
+///
+/// A worker that came only for a repair waits for missing replicas, until the leader ends its task. One that came to
+/// flatten the volume or to send its snapshot table must not: the leader learns only from the release that this work is
+/// done, and would take the wait for a stall, which delays the volume's next task by minutes.
+fn repaired_for(attachment: &mut Attachment, now: Time) -> Option<Duration> {
+    let lineage = attachment.coordinator.lineage();
+    attachment.reporting.has_task |= lineage.flattens || lineage.views.needs_distribution;
+    let is_repaired = match attachment.reporting.has_task {
+        true => attachment.is_healthy_or_degraded(),
+        false => attachment.is_healthy(),
+    };
+    let since = &mut attachment.reporting.repaired_since;
+    *since = is_repaired.then(|| since.unwrap_or(now));
+    since.map(|since| now.saturating_since(since))
+}
+
 impl ClientCore {
     /// Opens a volume in order to repair it.
     pub(super) fn repair_volume(&mut self, handle: VolumeHandle, description: VolumeDescription) {
@@ -85,6 +103,12 @@ impl ClientCore {
             }
             let is_healthy = attachment.is_healthy();
             let has_background_work = attachment.coordinator.has_background_work();
+            if volume.is_repair
+                && repaired_for(attachment, now).is_some_and(|span| span >= limits.repair_healthy_for)
+                && !has_background_work
+            {
+                repaired.push(*handle);
+            }
             let reporting = &mut attachment.reporting;
             reporting.next_at = now + limits.report_interval;
             reporting.healthy_since = reporting
@@ -92,12 +116,6 @@ impl ClientCore {
                 .filter(|_| is_healthy)
                 .or(is_healthy.then_some(now));
             let healthy_for = reporting.healthy_since.map(|since| now.saturating_since(since));
-            if volume.is_repair
-                && healthy_for.is_some_and(|span| span >= limits.repair_healthy_for)
-                && !has_background_work
-            {
-                repaired.push(*handle);
-            }
             let is_recent =
                 |at| is_healthy && !has_background_work && now.saturating_since(at) < limits.report_interval_healthy;
             // A volume that has just become healthy is reported at once.

@@ -75,6 +75,26 @@ fn repair_worker_stays_until_devices_have_the_snapshot_table_or_a_rollback_is_pe
 }
 
 #[test]
+fn repair_worker_releases_a_degraded_volume_once_it_has_sent_the_snapshot_table() {
+    for needs_distribution in [true, false] {
+        let mut bench = Bench::new();
+        bench.commit(Version::end_of(Generation::NONE));
+        bench.lineage.views.needs_distribution = needs_distribution;
+        bench.configs[0].in_sync.pop();
+        bench.tell(Event::RepairVolume {
+            volume: VolumeHandle(2),
+            description: description(),
+        });
+        bench.pass(Duration::from_secs(15));
+        // Without that task the worker has come for the missing replica, and waits for it.
+        assert_eq!(bench.closed, needs_distribution);
+        if needs_distribution {
+            assert_eq!(bench.told(), Some(TableRevision(1)));
+        }
+    }
+}
+
+#[test]
 fn open_volume_rejects_writes_beyond_its_rolled_back_size() {
     let mut bench = Bench::new();
     (bench.metadata.size, bench.lineage.views.extent_bytes) = (ByteSize(1 << 20), 1 << 30);

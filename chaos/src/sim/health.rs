@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_api::ProblemCode;
 use cairn_api::admin::ClusterStatus;
 use cairn_meta::state::model::{State, Volume};
+use cairn_proto::ids::DeviceId;
 
 use super::actors::Actor;
 use super::actors::node::NodeActor;
@@ -164,7 +165,8 @@ impl World {
     }
 
     /// Whether a replicated group has no device to rebuild a replica on, however little data it has: each running
-    /// device is a member already, or accepts no replicas, for example because it is drained.
+    /// device is a member already, shares a failure domain with another member, or accepts no replicas, for example
+    /// because it is drained.
     fn has_group_without_spare(&self, state: &State) -> bool {
         let is_running = |node: u8| {
             self.slots
@@ -175,8 +177,14 @@ impl World {
             self.setup.node_of(id).is_some_and(is_running) && !state.is_draining(id) && !device.lost_writes
         });
         let open = Vec::from_iter(open.map(|(id, _)| *id));
+        let domain = |id: &DeviceId| self.setup.node_of(id).map(|node| self.domain(node));
         let mut replicated = state.groups().values().filter(|group| group.in_sync.len() > 1);
-        replicated.any(|group| open.iter().all(|id| group.in_sync.contains(id)))
+        replicated.any(|group| {
+            group.in_sync.iter().any(|lost| {
+                let taken = Vec::from_iter(group.in_sync.iter().filter(|id| *id != lost).map(domain));
+                open.iter().all(|id| id == lost || taken.contains(&domain(id)))
+            })
+        })
     }
 
     /// Whether the problem `code` about `subject` may rightly remain after all faults have ended, because the seed has

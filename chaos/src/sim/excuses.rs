@@ -112,6 +112,15 @@ excuses! {
             quote: "A guest that was granted access by an old server can get I/O errors",
         },
     };
+    SNAPSHOT_REVERTED = Excuse {
+        name: "snapshot-reverted",
+        what: "a snapshot that a recovery loses, because one of its devices was reverted and all others are absent",
+        when: "to the end of the seed",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "A recovery of lost metadata [accepts stale devices]",
+        },
+    };
     ORIGIN_HOLDER_DEAD = Excuse {
         name: "origin-holder-dead",
         what: "I/O of a clone that waits, because the dead holder of its origin has not told the devices of a snapshot",

@@ -31,6 +31,7 @@ use cairn_testkit::rng::Rng;
 use super::actors::meta::Order;
 use super::actors::operator::Created;
 use super::actors::{Actor, Input};
+use super::excuses::SNAPSHOT_REVERTED;
 use super::options::Options;
 use super::process::Process;
 use super::swarm::Feature;
@@ -83,6 +84,8 @@ struct Taken {
     is_source: bool,
     /// Whether the devices know that this snapshot is committed, so that it must survive a loss of the metadata.
     is_on_devices: bool,
+    /// The nodes that had the snapshot in their tables when `is_on_devices` was set, and the time of that.
+    stored_on: (Vec<u8>, Time),
     /// Whether the snapshot may disappear: its deletion was requested, or the metadata was lost before the devices knew
     /// it.
     may_vanish: bool,
@@ -384,7 +387,16 @@ impl World {
         }
         self.users.watched = (state.incarnation(), applied);
         let is_missing = |it: &&Taken| state.volumes().contains_key(&it.volume) && it.record(state).is_none();
-        if let Some(lost) = self.users.taken.iter().filter(is_missing).find(|it| !it.may_vanish) {
+        for at in 0..self.users.taken.len() {
+            let lost = &self.users.taken[at];
+            if lost.may_vanish || !is_missing(&lost) {
+                continue;
+            }
+            let has_no_evidence = !self.recoveries.lost_states.is_empty() && self.has_left_all_devices(lost);
+            if self.excused.by(SNAPSHOT_REVERTED, has_no_evidence) {
+                self.users.taken[at].may_vanish = true;
+                continue;
+            }
             let words = format!(
                 "volume {} has lost view {} with cut {}",
                 lost.volume, lost.layer, lost.cut
@@ -445,6 +457,7 @@ impl World {
             restore: users.restores.iter().rposition(|it| it.volume == volume),
             is_source: false,
             is_on_devices: false,
+            stored_on: (Vec::new(), Time::ZERO),
             // The snapshot that a rollback keeps expires, and seeds about the calendar skip days.
             may_vanish: snapshot.expires_ms.is_some() && self.options.calendar,
         });
@@ -543,6 +556,18 @@ impl World {
             .expect("users work with known volumes")
     }
 
+    /// Whether a device that knew of `taken` was reverted since, and all others that knew of it are absent.
+    fn has_left_all_devices(&self, taken: &Taken) -> bool {
+        let (nodes, stored_at) = &taken.stored_on;
+        let is_reverted = |node: &u8| {
+            self.disks[usize::from(*node)]
+                .reverted_at
+                .is_some_and(|at| at >= *stored_at)
+        };
+        let is_absent = |node: &u8| self.losses.holds(Process::Node(*node));
+        nodes.iter().any(is_reverted) && nodes.iter().all(|node| is_reverted(node) || is_absent(node))
+    }
+
     /// Sets `is_on_devices` for each snapshot that all in-sync members of its volume's first group store as committed.
     fn look_for_tables(&mut self) {
         for at in 0..self.users.taken.len() {
@@ -561,8 +586,10 @@ impl World {
             };
             if !taken.is_on_devices && !taken.may_vanish {
                 let members = self.in_sync_nodes(self.group_at(self.index_of(taken.volume), 0));
-                let are_told = members.is_some_and(|nodes| nodes.into_iter().all(|node| keeps(node) == Some(true)));
-                self.users.taken[at].is_on_devices = are_told;
+                if let Some(nodes) = members.filter(|nodes| nodes.iter().all(|node| keeps(*node) == Some(true))) {
+                    self.users.taken[at].is_on_devices = true;
+                    self.users.taken[at].stored_on = (nodes, self.now());
+                }
             }
         }
     }

@@ -65,7 +65,7 @@ fn an_operator_maintains_and_removes_a_host_and_its_disk() {
     browser.sees("#refusal", "LED");
     browser.click("Cancel");
     act(browser, "Drain", &[("confirm", device)], "device drain");
-    let is_empty = || json(dev, &["device", "show", device])["groups"] == 0;
+    let is_empty = || json(dev, &["status"])["drains"][0]["state"] == "empty";
     assert!(wait_until(PROGRAM_BOUND, is_empty), "{}", json(dev, &["status"]));
     browser.click("Remove");
     browser.submit(&[("confirm", device)]);

@@ -11,12 +11,14 @@ use cairn_client::fencing::api::SessionId;
 use cairn_meta::limits::HOLDER_SILENCE_MS;
 use cairn_meta::state::State;
 use cairn_meta::state::command::{SettingsPatch, UpdateVolume, VolumeRef};
+use cairn_meta::state::model::Group;
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::actors::client::ClientRequest;
 use super::actors::meta::Order;
 use super::actors::{Actor, Input};
+use super::excuses::GROUP_UNAVAILABLE;
 use super::faulting::Strike;
 use super::nemesis::FaultKind;
 use super::options::{Ending, FaultOptions, Focus, Options};
@@ -99,6 +101,12 @@ pub(super) struct Initiators {
 }
 
 impl Initiators {
+    /// Whether all hosts are confirmed, and have no command in flight.
+    fn is_ready(&self) -> bool {
+        let allowed = self.hosts.checker.target().allowed();
+        self.hosts.is_idle() && allowed.filter(|host| !host.is_unconfirmed).count() == self.count
+    }
+
     pub(super) fn new(options: &Options) -> Initiators {
         let mut rng = Rng::stream(options.seed, "initiators");
         let count = *rng.pick(&[1, 2, 2, HOSTS]);
@@ -177,11 +185,7 @@ impl World {
         ))?;
         (0..self.options.clients).try_for_each(|client| self.start_portal(client))?;
         self.schedule.at(self.now(), Event::Initiators);
-        let is_ready = |it: &Initiators| {
-            let confirmed = it.hosts.checker.target().allowed().filter(|host| !host.is_unconfirmed);
-            it.hosts.is_idle() && confirmed.count() == it.count
-        };
-        self.await_hosts(PROGRESS, is_ready)?;
+        self.await_hosts(PROGRESS, Initiators::is_ready)?;
 
         (self.faulting.active, self.busy) = (true, true);
         if self.options.has_faults() {
@@ -198,6 +202,28 @@ impl World {
             self.pass(self.options.faulty)?;
         }
         self.heal()?;
+        let result = self.finish_hosts();
+        let is_wait = |it: &Violation| [PROGRESS, DENIALS_COMPLETE].contains(&it.promise);
+        let must_wait = result.as_ref().is_err_and(is_wait) && self.has_lost_adopted_replica();
+        match self.excused.by(GROUP_UNAVAILABLE, must_wait) {
+            true => self.check_hosts().map(|()| Checked::default()),
+            false => result,
+        }
+    }
+
+    /// Whether the operator has accepted a group with a single replica after a recovery, and that was on the faulty
+    /// disk, which has failed since. Hosts get no access to a volume until all its groups are sealed.
+    fn has_lost_adopted_replica(&self) -> bool {
+        let is_lost = |group: &Group| matches!(&group.in_sync[..], [only] if self.setup.node_of(only).is_none());
+        self.options.has_bad_disk()
+            && self.faulting.counts.contains_key("adopt-short")
+            && self
+                .newest_state()
+                .is_some_and(|state| state.groups().values().any(is_lost))
+    }
+
+    /// Checks that all hosts can work once everything has healed.
+    fn finish_hosts(&mut self) -> Result<Checked, Violation> {
         (0..self.options.nodes).for_each(|node| self.fill(node, false));
         self.initiators.stalled_until.clear();
         self.initiators.only_export = [None; HOSTS];
@@ -209,11 +235,11 @@ impl World {
 
         let count = self.initiators.count;
         self.initiators.wanted[..count].fill(true);
-        self.await_hosts(PROGRESS, is_ready)?;
+        self.await_hosts(PROGRESS, Initiators::is_ready)?;
         for block in 0..BLOCKS {
             self.initiators.hosts.issue(block % count, Workload::Read, block);
             self.initiators.hosts.issue(block % count, Workload::Increment, block);
-            self.await_hosts(PROGRESS, is_ready)?;
+            self.await_hosts(PROGRESS, Initiators::is_ready)?;
         }
         self.outlast_twin()?;
         self.free_all();

@@ -19,12 +19,12 @@ const WORKER: &str = "iou-";
 pub(crate) struct Thread {
     pub(crate) id: i32,
     pub(crate) name: String,
-    /// Its voluntary context switches so far.
+    /// The number of the thread's voluntary context switches so far.
     pub(crate) sleeps: u64,
 }
 
 impl Thread {
-    /// Whether the kernel has started it for io_uring.
+    /// Whether the kernel has started this thread for io_uring.
     pub(crate) fn is_kernel_worker(&self) -> bool {
         self.name.starts_with(WORKER)
     }

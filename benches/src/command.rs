@@ -46,7 +46,7 @@ enum Benches {
     Fio(FioArguments),
     /// A volume through the library beside the same through NBD. Example: cairn-benches volume --rounds 5
     Volume(VolumeArguments),
-    /// What real processes do for a request, in counts; needs root. Example: cairn-benches counts
+    /// Count copies, allocations and system calls per request; needs root. Example: cairn-benches counts
     Counts(CountsOptions),
     /// What an idle cluster costs, and an I/O as work grows. Example: cairn-benches scale
     Scale(ScaleArguments),

@@ -27,22 +27,22 @@ pub struct RatchetOptions {
 /// One measured count.
 #[derive(Clone, Debug)]
 pub struct Count {
-    /// Its name in the file.
+    /// The name of the count in the ratchet's file.
     pub name: String,
     /// The measured value.
     pub value: f64,
-    /// How far it may be from the recorded value.
+    /// How far the count may be from the recorded value.
     pub tolerance: Tolerance,
 }
 
 /// How well a count repeats between runs and between machines.
 #[derive(Clone, Copy, Debug)]
 pub enum Tolerance {
-    /// It does not depend on timing, and may differ by 2 %.
+    /// The count does not depend on timing, and may differ by 2 %.
     Exact,
-    /// It may differ by 5 %.
+    /// The count depends little on timing, and may differ by 5 %.
     Steady,
-    /// It depends on the scheduling of threads. It may differ by a factor of 1.5, plus 0.2 for counts near zero.
+    /// The count depends on the scheduling of threads, and may differ by a factor of 1.5, plus 0.2 near zero.
     Noisy,
 }
 

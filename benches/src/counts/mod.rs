@@ -33,7 +33,7 @@ const SETTLE: Duration = Duration::from_millis(100);
 /// The processes whose counts are summed, by the start of their names.
 const ROLES: [&str; 2] = ["export", "node"];
 
-/// What to run.
+/// The options of the command `counts`.
 #[derive(clap::Args, Debug)]
 pub struct CountsOptions {
     /// Devices in each node. Each number, separated by commas, gets a cluster of its own.
@@ -42,7 +42,7 @@ pub struct CountsOptions {
     /// How often each case runs. The lowest count is reported, because a busy machine raises counts.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
-    /// What the devices lie on. The goals are for memory.
+    /// The storage that backs the devices. The goals are for memory.
     #[arg(long, value_enum, default_value = "memory")]
     pub medium: Medium,
     /// The `cairn` program; built in the profile of this one when not given.

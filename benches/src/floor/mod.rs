@@ -1,8 +1,8 @@
 //! The *floor*: a target that does only the work that three encrypted and checksummed replicas can't avoid. That is
 //! TCP, AES-256-GCM in records of the size of TLS's, the checksums of blocks, and file I/O.
 //!
-//! It is no store. It has no index, so a write goes to the next position of each file, and a read returns whatever is
-//! at its offset. Like Cairn, it completes a write when two replicas have it.
+//! The floor has no index, so a write goes to the next position of each file, and a read returns whatever is at its
+//! offset. Like Cairn, the floor completes a write when two replicas have it.
 
 mod record;
 mod replica;

@@ -262,9 +262,12 @@ fn needed_change(
         (standings.is_unreachable(id, device) || is_needed) && is_former_member(group, device)
     };
     if group.in_sync.len() + rest >= replicas {
-        // Lost members can be removed. If enough members are in sync, so can stale ones.
+        // Lost members can be removed. If enough members are in sync, so can stale ones, except the target of a move.
+        // Its removal would cancel the move, and a drain would then start it again. Such a group has too many in-sync
+        // members, and its holder ejects one of them.
         let all_in_sync = group.in_sync.len() >= replicas;
-        let surplus = group.stale.iter().filter(|_| all_in_sync);
+        let is_target = |device: &DeviceId| group.moving.as_ref().is_some_and(|moving| moving.to == *device);
+        let surplus = group.stale.iter().filter(|device| all_in_sync && !is_target(device));
         return lost
             .iter()
             .chain(surplus)

@@ -132,6 +132,31 @@ fn move_stays_recorded_until_the_surplus_replica_leaves_the_group() {
 }
 
 #[test]
+fn move_in_a_group_with_a_surplus_member_is_started_only_once() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    // Two members were ejected and replaced in turn, and all of them are back in sync.
+    let id = *story.fixture.0.groups().keys().next().unwrap();
+    let in_sync = [1, 2, 3, 4].map(device).to_vec();
+    story.fixture.0.put_group(
+        id,
+        Group {
+            in_sync,
+            ..story.group()
+        },
+    );
+    drain(&mut story, 2, true).unwrap();
+    story.pass_with(None, 10);
+    assert_eq!(
+        (story.count(EventKind::Moving), story.count(EventKind::Released)),
+        (1, 0)
+    );
+    story.configure(&[1, 2, 3], &[]);
+    exchange(&mut story);
+    assert_eq!(story.group().in_sync, [1, 3, 5].map(device));
+}
+
+#[test]
 fn lost_spare_is_replaced_and_no_move_starts_while_degraded() {
     let mut story = Story::new();
     story.attach(1, false);

@@ -3,6 +3,7 @@
 
 mod arbitration;
 mod devices;
+mod late;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +20,7 @@ use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 pub use self::arbitration::{ArbitrateClaim, Liveness};
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
+pub(in crate::state) use self::late::LateGuests;
 use super::Refusal;
 use super::codec::{self, Decoder, Encoder, fields, record};
 use super::command::{Attach, VolumeRef};
@@ -486,6 +488,8 @@ impl State {
         decide: impl FnOnce(&mut Guests, Option<Generation>) -> Ruling,
     ) -> Result<Ruling, Refusal> {
         self.check_claim(selector, claim)?;
+        let id = self.find(selector)?.0;
+        self.note_early_disconnect(id, claim);
         let (id, volume) = self.find_mut(selector)?;
         let is_within_export = volume.guests.shared && !volume.guests.is_contested_by(claim);
         let former = volume.guests.guest.clone().filter(|_| !is_within_export);

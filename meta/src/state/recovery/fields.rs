@@ -202,6 +202,8 @@ impl Recovery {
             former_roots: _,
             unconfirmed: _,
             returned: _,
+            // Only what the backup has. A guest whose disconnect is forgotten blocks its disk until it counts as dead.
+            disconnected: _,
             // Recovered from the reports, in addition to what the backup has.
             discovered: _,
             served_from: _,

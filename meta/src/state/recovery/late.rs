@@ -1,13 +1,15 @@
 //! Handles recovery reports from devices and holders that arrive after their volume is already back in service.
 
+use cairn_proto::guests::{Claim, ClaimKind};
 use cairn_proto::ids::*;
+use cairn_proto::limits::LOST_GUESTS_MAX;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::volume_report::VolumeReport;
 
 use super::ReportedConfig;
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventDetails};
-use crate::state::guests::Guests;
+use crate::state::guests::LateGuests;
 use crate::state::model::{Group, Holder, State, Volume};
 
 impl State {
@@ -62,10 +64,21 @@ impl State {
         (volume.generation, volume.holder, volume.unclaimed) = (report.sealed, Some(holder), false);
         volume.history.guest_generation = report.sealed;
         let current = self.current_record(report);
-        self.recovery.served_from.remove(&id);
+        let recovered_age = self.recovery.served_from.remove(&id);
+        let disconnected = self.recovery.disconnected.remove(&id).unwrap_or_default();
         if let Some(reported) = &current {
             self.note_late_record(report, reported.clone());
-            self.note_late_guest(id, reported);
+            // The devices' own descriptor has nothing new about the guests.
+            if recovered_age != report.descriptor.as_ref().map(|it| it.order_key()) {
+                let mut guests = reported.guests.clone();
+                guests.guest.take_if(|owner| disconnected.contains(&owner.guest.name));
+                let is_newer = recovered_age.is_some();
+                let first_turn = GuestTurn::after_recovery(self.incarnation);
+                let volume = self.volumes.get_mut(&id).expect("the volume is served");
+                volume
+                    .guests
+                    .merge_late(&LateGuests { guests, is_newer }, first_turn, time_ms);
+            }
         }
         if let Some(shown) = &report.table {
             self.note_late_table(time_ms, id, &shown.table);
@@ -100,21 +113,14 @@ impl State {
         self.record_in(report).filter(|_| found.is_none_or(|it| *it <= age))
     }
 
-    /// Adopts the guest of a late holder, if the devices still named the one from which it has taken the disk. That
-    /// guest could otherwise attach the volume again, and continue with a cache that predates the holder's writes (rule
-    /// D7). Does nothing if the disk has been granted or evicted since the recovery.
-    fn note_late_guest(&mut self, id: VolumeId, reported: &Volume) {
-        let turn = GuestTurn::after_recovery(self.incarnation);
-        let volume = self.volumes.get_mut(&id).expect("the volume is served");
-        let is_outdated = volume
-            .guests
-            .name()
-            .is_some_and(|name| reported.guests.name() != Some(name));
-        if volume.guests.turn == turn && is_outdated {
-            volume.guests = Guests {
-                turn,
-                ..reported.guests.clone()
-            };
+    /// Remembers a guest that disconnects before its holder has reported, because the descriptor in that report may
+    /// still name it. The guest would then block the volume until it counts as dead (rule D7).
+    pub(in crate::state) fn note_early_disconnect(&mut self, id: VolumeId, claim: &Claim) {
+        if self.volumes[&id].unclaimed && matches!(claim.kind, ClaimKind::Disconnect | ClaimKind::Exited) {
+            let names = self.recovery.disconnected.get_or_insert_with(id, Default::default);
+            if names.len() < LOST_GUESTS_MAX {
+                names.insert(claim.guest.name);
+            }
         }
     }
 

@@ -14,6 +14,8 @@ mod descriptor;
 mod discovered;
 mod fields;
 mod finish;
+#[cfg(test)]
+mod guest_tests;
 mod history;
 mod late;
 mod level;
@@ -95,6 +97,8 @@ tables! {
         /// For each volume that was put back into service without its holder: the age of the record that was found, as
         /// a descriptor's order key. An older descriptor of a late holder is ignored (rule M6).
         pub served_from: Map<VolumeId, (ClusterIncarnation, Revision)>,
+        /// For each volume whose holder has not reported yet, the guests that have disconnected meanwhile (rule D7).
+        pub disconnected: Map<VolumeId, BTreeSet<GuestName>>,
         /// Devices that have finished reporting their replicas to the recovery.
         pub reported: BTreeSet<DeviceId>,
         /// Devices that the operator has declared lost, so that the recovery does not wait for them.

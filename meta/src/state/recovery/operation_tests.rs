@@ -68,7 +68,7 @@ fn step_import(fixture: &mut Fixture, name: &str, undo: Option<Layer>, finish: b
 
 /// Runs `operation` on a cluster whose volume `v` was used. Also returns what a recovery may start from: nothing, and
 /// backups from before and after `operation`.
-fn after(operation: Step) -> (Fixture, [State; 3]) {
+pub(super) fn after(operation: Step) -> (Fixture, [State; 3]) {
     let mut old = Fixture::with_volume();
     old.apply(attach("v", 1, false)).unwrap();
     old.release(V, true);
@@ -78,7 +78,7 @@ fn after(operation: Step) -> (Fixture, [State; 3]) {
     (old, sources)
 }
 
-fn recover(from: &State, reports: &[&VolumeReport]) -> Fixture {
+pub(super) fn recover(from: &State, reports: &[&VolumeReport]) -> Fixture {
     recover_with(Planted::Nothing, from, reports)
 }
 
@@ -415,24 +415,4 @@ fn interrupted_operation_is_reported_after_recovery_unless_a_bug_is_injected() {
         assert!(!is_hidden(Planted::Nothing));
         assert_eq!(is_hidden(bug), BUILT_IN, "{bug:?}");
     }
-}
-
-#[test]
-fn late_holder_report_replaces_the_guest_from_which_it_has_taken_the_disk() {
-    let (former, current) = (GuestName([1; 16]), GuestName([2; 16]));
-    let (mut old, [nothing, ..]) = after(|_| ());
-    let mut grant = |client, name, lost: &[GuestName]| {
-        old.apply(attach("v", client, true)).unwrap();
-        let volume = old.0.find_mut(&by_name("v")).unwrap().1;
-        volume.guests = Guests::of_names(false, Some(name), lost);
-        volume.revise_urgently();
-        old.0.update_lookup();
-        told(&old, V)
-    };
-    let (on_devices, of_holder) = (grant(1, former, &[]), grant(2, current, &[former]));
-    let mut new = recover(&nothing, &[&on_devices]);
-    assert_eq!(new.0.volumes()[&V].guests.name(), Some(former));
-    new.apply(holding(2, &of_holder)).unwrap();
-    let guests = &new.0.volumes()[&V].guests;
-    assert_eq!((guests.name(), guests.lost_names()), (Some(current), vec![former]));
 }

@@ -293,6 +293,7 @@ impl State {
         }
         self.recovery.newer.remove(&id);
         self.recovery.with_late_writes.remove(&id);
+        self.recovery.disconnected.remove(&id);
         self.deletions += 1;
         let holder = volume.holder.as_ref().filter(|holder| !holder.repair_worker);
         let cause = holder.map(|holder| EventCause::ForcedDelete { client: holder.into() });
@@ -394,6 +395,7 @@ impl State {
             repair_worker: command.repair_worker,
         });
         let volume = volume.clone();
+        self.recovery.disconnected.remove(&id);
         // A change of the export that serves initiators is no takeover, and its claim has logged it.
         let former = former.filter(|it| it.repair_worker || command.turn.is_none() || self.target(id).is_none());
         self.follow_holder(time_ms, id, command.turn.is_some());

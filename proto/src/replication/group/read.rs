@@ -17,7 +17,7 @@ use crate::checksum::block_checksum;
 use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::{Layer, Version, VolumeId};
-use crate::limits::BLOCK_BYTES;
+use crate::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use crate::message::{Blocks, Collect, Collected, Message, ReadResponse};
 use crate::planted::Planted;
 use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
@@ -356,13 +356,14 @@ impl Group {
         // Use the longest hedge delay for lists and previously unreadable blocks: both may take longer than the reads
         // on which the latency estimate is based.
         let takes_long = state.status.is_some() || is_lost;
+        // A list of no more blocks than a read may have can't take so long that it would pass for a stall.
+        let may_look_stalled = is_lost || (takes_long && range.count() > FRAME_BLOCKS_MAX);
         state.late_at = cx.now + if takes_long { cx.limits.hedge_max } else { usual };
         // A member that pauses again and again has made long delays usual for itself. Only a comparison with the other
         // members shows that it has stalled, so that comparison must not wait until the read is late (rule OL1).
-        let hedge_after = if takes_long {
-            cx.limits.hedge_max
-        } else {
-            usual.min(STALL_MIN)
+        let hedge_after = match may_look_stalled {
+            true => cx.limits.hedge_max,
+            false => state.late_at.saturating_since(cx.now).min(STALL_MIN),
         };
         state.hedge_at = Some(cx.now + hedge_after);
         cx.timers.set_if_earlier(Timer::Hedge(self.index), cx.now + hedge_after);

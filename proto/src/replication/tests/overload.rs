@@ -9,6 +9,7 @@ use super::stories::{attached, range};
 use super::usual;
 use super::world::{Faults, World};
 use crate::planted::{BUILT_IN, Planted};
+use crate::replication::limits::STALL_MIN;
 use crate::replication::{Operation, ReplicationLimits};
 
 /// Steps of time that are too short to look like a pause of the holder.
@@ -100,6 +101,25 @@ fn reads_leave_the_queue_of_a_member_that_has_become_slow_within_100_ms() {
         }
     }
     assert!(world.now.saturating_since(began) < Duration::from_millis(100));
+}
+
+#[test]
+fn block_status_of_a_short_range_leaves_a_frozen_member_within_100_ms() {
+    let mut waits = Vec::new();
+    for frozen in 0..3 {
+        let mut world = settled();
+        read_stripes(&mut world, 20, Duration::from_micros(100));
+        let began = world.now;
+        world.frozen = Some(frozen);
+        world.ask_status(0, range(0, 3));
+        world.run_until("block status", |world| world.is_idle(0));
+        waits.push(world.now.saturating_since(began));
+    }
+    let longest = waits.into_iter().max().unwrap();
+    assert!(
+        (STALL_MIN..Duration::from_millis(100)).contains(&longest),
+        "{longest:?}"
+    );
 }
 
 #[test]

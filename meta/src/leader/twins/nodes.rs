@@ -90,7 +90,8 @@ impl Leader {
     /// is proposed.
     ///
     /// # Errors
-    /// This server is not the leader, or does not know yet whether the node is a twin (`Busy`).
+    /// This server is not the leader, does not know yet whether the node is a twin (`Busy`), or the replicated state
+    /// would refuse the node.
     pub fn screen_registration(
         &mut self,
         cx: &Context<'_>,
@@ -132,6 +133,9 @@ impl Leader {
             let admitted = None;
             return pending.map_or(Ok(Screening { admitted, withheld }), Err);
         }
+        // A process whose command will be refused must not become the incumbent. Its retries would count as reports,
+        // and prove that the real node is a twin.
+        cx.state.check_registration(&access.name, &admitted)?;
         for claim in verdicts.claims {
             self.term.twins.admit(claim, cx.now);
         }

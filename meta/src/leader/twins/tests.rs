@@ -225,6 +225,19 @@ fn of_two_concurrent_claims_only_the_first_is_admitted() {
 }
 
 #[test]
+fn process_whose_registration_is_refused_does_not_become_the_incumbent() {
+    let mut rig = cluster();
+    rig.stop_node(1);
+    rig.pass(10);
+    let misnamed = Process {
+        name: "no name",
+        ..CLONE
+    };
+    assert_eq!(misnamed.fails_for(&mut rig, 3), Code::InvalidArgument);
+    assert_eq!(RESTARTED.claim(&mut rig), None);
+}
+
+#[test]
 fn outdated_or_duplicate_device_copy_is_admitted_only_after_operator_confirmation() {
     let outdated = Process {
         commit: COMMIT - 1,

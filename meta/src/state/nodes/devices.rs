@@ -3,6 +3,7 @@
 use cairn_api::Code;
 use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::*;
+use cairn_proto::level::Level;
 
 use crate::limits::{
     ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, DEVICES_PER_PRINCIPAL_MAX, NAME_BYTES_MAX, NODES_MAX,
@@ -25,40 +26,49 @@ impl DeviceReport {
 }
 
 impl State {
-    pub(in crate::state) fn register_node(
-        &mut self,
-        time_ms: u64,
-        by: &str,
-        command: &RegisterNode,
-    ) -> Result<Outcome, Refusal> {
+    /// Checks whether the principal `by` may register the node in `command` at all. Each of its devices can still be
+    /// refused.
+    pub(crate) fn check_registration(&self, by: &str, command: &RegisterNode) -> Result<(), Refusal> {
+        self.check_program(Level(command.feature_level))?;
         check_node(command)?;
-
         let known = self.lookup().nodes_by_name.of(&command.name).next();
-        let id = match known.map(|id| (id, &self.nodes[id])) {
-            Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
+        match known.map(|id| &self.nodes[id]) {
+            Some(node) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
                 let name = &node.name;
                 let owner = &node.principal;
                 let text = format!(
                     "node `{name}` is registered to credential `{owner}`: use that credential, or choose another \
                      --name"
                 );
-                return Err(Refusal::new(Code::Denied, text));
+                Err(Refusal::new(Code::Denied, text))
             }
-            Some((id, _)) => *id,
+            Some(_) => Ok(()),
+            None if self.has_only_removed(command) => Ok(()),
+            None if self.nodes.len() >= NODES_MAX => Err(Refusal::new(
+                Code::TooMany,
+                format!("the cluster has reached the limit of {NODES_MAX} nodes"),
+            )),
+            None => check_principal_limit(
+                by,
+                self.lookup().nodes_by_principal.of(by),
+                NODES_PER_PRINCIPAL_MAX,
+                "nodes",
+            ),
+        }
+    }
+
+    pub(in crate::state) fn register_node(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &RegisterNode,
+    ) -> Result<Outcome, Refusal> {
+        self.check_registration(by, command)?;
+        let known = self.lookup().nodes_by_name.of(&command.name).next().copied();
+        let id = match known {
+            Some(id) => id,
             None if self.has_only_removed(command) => return Ok(self.refuse_removed_node(command)),
-            None if self.nodes.len() >= NODES_MAX => {
-                return Err(Refusal::new(
-                    Code::TooMany,
-                    format!("the cluster has reached the limit of {NODES_MAX} nodes"),
-                ));
-            }
             None => {
-                check_principal_limit(
-                    by,
-                    self.lookup().nodes_by_principal.of(by),
-                    NODES_PER_PRINCIPAL_MAX,
-                    "nodes",
-                )?;
                 self.last_node += 1;
                 NodeId(self.last_node)
             }

@@ -70,6 +70,9 @@ pub const ASSUMED_IOPS: u32 = 10_000;
 pub const INHERIT_PAGE: usize = 1024;
 /// Fill percentage from which a device is reported as nearly full.
 pub const NEARLY_FULL_PERCENT: u64 = 80;
+/// Time for which a device must be down before it is no longer reported as full. A restart of its node is shorter, and
+/// so does not end the problem and raise it again.
+pub const FULL_DEVICE_ABSENCE_MS: u64 = 60_000;
 /// Device fill level, in percent, that balancing aims to stay below: a move that evens out a pool must leave its target
 /// device below it, and a device that has reached `CLOSED_PERCENT` has replicas moved off until it is below it.
 pub const BALANCE_FILL_PERCENT: u64 = 85;

@@ -3,9 +3,9 @@
 use cairn_api::internal::{ReplicaUsage, ReportUsageRequest, ViewUsage};
 use cairn_proto::limits::BLOCK_BYTES;
 
-use super::{Case, Cured, DEVICE_1, fill_device_1, with_volume};
+use super::{Case, Cured, DEVICE_1, all_problems, fill_device_1, with_volume};
 use crate::leader::testing::Rig;
-use crate::limits::{FULL_PERCENT, NEARLY_FULL_PERCENT};
+use crate::limits::{FULL_DEVICE_ABSENCE_MS, FULL_PERCENT, NEARLY_FULL_PERCENT};
 use crate::state::command::{CreateVolume, SetProfile, SetTenant, UpdateDevice, VolumeSettings};
 use crate::state::history::tests::V;
 use crate::state::model::Spread;
@@ -56,6 +56,21 @@ pub(super) fn a_pool_is_full_until_space_is_freed(case: Case) -> Cured {
         .caused_by("ssd", |rig| fill_device_1(rig, FULL_PERCENT))
         .mentions(DEVICE_1)
         .cured_by(|rig| fill_device_1(rig, NEARLY_FULL_PERCENT))
+}
+
+#[test]
+fn full_device_that_stays_down_is_reported_only_as_down() {
+    let mut rig = with_volume();
+    fill_device_1(&mut rig, FULL_PERCENT);
+    let is_reported = |rig: &mut Rig| all_problems(rig).iter().any(|it| it.code == "pool-full");
+    rig.stop_node(1);
+    rig.pass(FULL_DEVICE_ABSENCE_MS / 2000);
+    assert!(is_reported(&mut rig), "a restart must not end the problem");
+    rig.pass(FULL_DEVICE_ABSENCE_MS / 1000);
+    assert!(!is_reported(&mut rig));
+    rig.start_node(1);
+    rig.pass(2);
+    assert!(is_reported(&mut rig));
 }
 
 pub(super) fn a_replica_on_the_wrong_medium_is_misplaced_until_a_suitable_device_is_added(case: Case) -> Cured {

@@ -10,8 +10,8 @@ use cairn_proto::ids::DeviceId;
 use cairn_proto::units::ByteSize;
 
 use crate::limits::{
-    CLOSED_PERCENT, DEFAULT_REPLICAS, FORECAST_DAYS, FORECAST_SLOPES_MIN, FULL_PERCENT, NEARLY_FULL_PERCENT,
-    USAGE_DAYS_KEPT,
+    CLOSED_PERCENT, DEFAULT_REPLICAS, FORECAST_DAYS, FORECAST_SLOPES_MIN, FULL_DEVICE_ABSENCE_MS, FULL_PERCENT,
+    NEARLY_FULL_PERCENT, USAGE_DAYS_KEPT,
 };
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
@@ -127,9 +127,10 @@ pub struct Pool {
     pub writable_bytes: u64,
     /// Replica count assumed for `writable_bytes`: the default, or fewer if the pool has fewer devices.
     pub replicas: u64,
-    /// The device with the highest used percentage in the pool.
+    /// The device with the highest used percentage in the pool. One that has been down for `FULL_DEVICE_ABSENCE_MS`
+    /// counts only if all are.
     pub fullest: DeviceId,
-    /// Number of devices that are at least `Fullness::NearlyFull`.
+    /// Number of devices that are at least `Fullness::NearlyFull`, without those that have been down for so long.
     pub nearly_full: u64,
     /// Whether the pool is too full for a new volume: too few failure domains have a device that accepts new replicas.
     pub is_closed: bool,
@@ -206,7 +207,12 @@ impl State {
 
     fn pool(&self, devices: &[(&DeviceId, &Device)], leftover: impl Fn(&DeviceId) -> u64) -> Option<Pool> {
         let sum = |of: fn(&Device) -> u64| devices.iter().map(|(_, it)| of(it)).fold(0, u64::saturating_add);
-        let (fullest, device) = devices.iter().max_by_key(|(_, device)| device.used_percent())?;
+        // A device that stays down blocks no write by being full, and no deletion can free space on it.
+        let is_present = |it: &Device| !it.unresponsive || it.attributes.absent_ms < FULL_DEVICE_ABSENCE_MS;
+        let (fullest, device) = devices
+            .iter()
+            .max_by_key(|(_, it)| (is_present(it), it.used_percent()))?;
+        let is_nearly_full = |it: &Device| is_present(it) && it.fullness() >= Fullness::NearlyFull;
         let domains = self.domains(devices);
         let used_bytes = sum(|it| it.used_bytes);
         let replicas = (domains.len() as u64).clamp(1, DEFAULT_REPLICAS.into());
@@ -224,7 +230,7 @@ impl State {
             writable_bytes: after_moves.max(if is_draining { 0 } else { fitting(|it| it.free_bytes) }),
             replicas,
             fullest: **fullest,
-            nearly_full: sum(|it| u64::from(it.fullness() >= Fullness::NearlyFull)),
+            nearly_full: devices.iter().filter(|(_, it)| is_nearly_full(it)).count() as u64,
             is_closed: device.fullness() >= Fullness::Closed
                 && (domains.iter().filter(|it| it.is_open).count() as u64) < replicas,
         })

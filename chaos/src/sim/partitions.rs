@@ -279,18 +279,21 @@ impl World {
     }
 
     /// Checks that the group of `subject` gets no new device, after its client has just been cut off. The leader learns
-    /// of that only after `NOTICE_BOUND`, and until then it may still start a balancing move (rules NP1 and NP2).
+    /// of that only after `NOTICE_BOUND`, and until then it may still choose the target of a balancing move (rules NP1
+    /// and NP2). That target must never take the place of a member.
     fn check_no_replica_moves(&mut self, subject: &Subject) -> Result<(), Violation> {
         let listed = |world: &World| BTreeSet::from_iter(world.group_of(subject).listed_devices().copied());
-        let mut allowed = listed(self);
+        let before = listed(self);
+        let mut allowed = before.clone();
         let cut_at = self.now();
         while self.now() < cut_at + self.move_bound() {
             self.pass(POLL)?;
             if self.now() <= cut_at + NOTICE_BOUND {
                 allowed.extend(self.group_of(subject).optional_move().map(|it| it.to));
             }
-            if !listed(self).is_subset(&allowed) {
-                let message = format!("{allowed:?} has become {:?}", self.group_of(subject));
+            let has_moved = self.group_of(subject).in_sync.iter().any(|it| !before.contains(it));
+            if has_moved || !listed(self).is_subset(&allowed) {
+                let message = format!("{before:?} has become {:?}", self.group_of(subject));
                 return Err(self.broken("a client that is cut off moves no replica", message));
             }
         }

@@ -323,10 +323,7 @@ impl World {
 
     fn write_and_cut_power(&mut self, case: Case, [a, b, c]: [u8; 3]) -> Result<(), Violation> {
         self.set_up()?;
-        let session = self.open(0, 0)?;
-        self.await_step("the volume opens", |world| {
-            world.sessions[session].phase == SessionPhase::Open
-        })?;
+        let session = self.open_and_await()?;
         (0..EARLIER_WRITES).try_for_each(|write| self.write_block(session, write % BLOCKS))?;
         self.pass(Duration::from_secs(1))?;
         if case.third == ThirdReplica::Ejected {
@@ -369,6 +366,15 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Opens the volume on the first client, and returns the session once it is open.
+    fn open_and_await(&mut self) -> Result<usize, Violation> {
+        let session = self.open(0, 0)?;
+        self.await_step("the volume opens", |world| {
+            world.sessions[session].phase == SessionPhase::Open
+        })?;
+        Ok(session)
     }
 
     fn write_block(&mut self, session: usize, block: u64) -> Result<(), Violation> {
@@ -458,10 +464,7 @@ impl World {
     fn return_and_read(&mut self, case: Case, nodes: [u8; 3]) -> Result<bool, Violation> {
         self.start(Process::Meta(0))?;
         self.start(Process::Client(0))?;
-        let session = self.open(0, 0)?;
-        self.await_step("the volume opens", |world| {
-            world.sessions[session].phase == SessionPhase::Open
-        })?;
+        let session = self.open_and_await()?;
         let mut has_waited = false;
         for (step, position) in case.order.into_iter().enumerate() {
             if step == 2 {
@@ -546,10 +549,7 @@ mod tests {
         let a = world.victim();
         let disk = usize::from(a);
         world.set_up()?;
-        let session = world.open(0, 0)?;
-        world.await_step("the volume opens", |world| {
-            world.sessions[session].phase == SessionPhase::Open
-        })?;
+        let session = world.open_and_await()?;
         world.write_block(session, 0)?;
         world.pass(Duration::from_secs(1))?;
         // Only the replicas a and b get the last write.
@@ -579,10 +579,7 @@ mod tests {
         options.volumes[0].bytes = options.disk.bytes.next_multiple_of(1 << 20);
         let mut world = World::new(options, Trace::new(Keep::Hash));
         world.set_up()?;
-        let session = world.open(0, 0)?;
-        world.await_step("the volume opens", |world| {
-            world.sessions[session].phase == SessionPhase::Open
-        })?;
+        let session = world.open_and_await()?;
         (0..EARLIER_WRITES).try_for_each(|write| world.write_block(session, write % BLOCKS))?;
         let group = world.group_at(0, 0);
         let [damaged, full] = world.in_sync_nodes(group).unwrap()[..] else {

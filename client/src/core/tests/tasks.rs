@@ -95,6 +95,21 @@ fn repair_worker_releases_a_degraded_volume_once_it_has_sent_the_snapshot_table(
 }
 
 #[test]
+fn repair_worker_releases_a_degraded_volume_once_its_flatten_has_ended() {
+    let mut bench = Bench::new();
+    bench.lineage.flattens = true;
+    bench.configs[0].in_sync.pop();
+    bench.tell(Event::RepairVolume {
+        volume: VolumeHandle(2),
+        description: description(),
+    });
+    bench.pass(Duration::from_secs(2));
+    bench.lineage.flattens = false;
+    bench.pass(Duration::from_secs(30));
+    assert!(bench.closed);
+}
+
+#[test]
 fn open_volume_rejects_writes_beyond_its_rolled_back_size() {
     let mut bench = Bench::new();
     (bench.metadata.size, bench.lineage.views.extent_bytes) = (ByteSize(1 << 20), 1 << 30);

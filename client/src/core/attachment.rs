@@ -307,14 +307,17 @@ impl ClientCore {
             true => MetaCall::AttachForRepair,
             false => MetaCall::Renew,
         };
-        let is_closing = volume.closing.is_some();
+        let (is_closing, is_idle) = (volume.closing.is_some(), volume.layer.is_idle());
         let Some(attachment) = volume.attachment().filter(|attachment| attachment.wants_renewal) else {
             return;
         };
-        if is_closing {
+        let renewal = attachment.coordinator.renewal();
+        // A closing volume needs no new generation, unless its operations are blocked without one. They would wait for
+        // the whole close timeout. A renewal fails them at once instead, and its grant is released (`check_close`).
+        if is_closing && (is_idle || renewal != Some(Renewal::Required)) {
             return;
         }
-        let can_renew = match attachment.coordinator.renewal() {
+        let can_renew = match renewal {
             Some(Renewal::MembersReturned | Renewal::Required) => true,
             Some(Renewal::SeqRunningOut) => attachment.can_renew_at_once(),
             None => {

@@ -1,6 +1,6 @@
 //! Attachments whose write numbers come to an end, and what follows them.
 
-use cairn_proto::replication::{ReplicationLimits, RequestId};
+use cairn_proto::replication::{ReplicaPolicy, ReplicationLimits, RequestId};
 
 use super::*;
 
@@ -117,6 +117,29 @@ fn renewal_does_not_take_volume_back_from_another_client() {
     bench.write(4, 0);
     assert!(matches!(bench.replies[&OpId(4)], Err(VolumeError::Fenced)));
     assert!(bench.generation == 1 && bench.conns.is_empty());
+}
+
+#[test]
+fn close_fails_operations_that_need_a_renewal_without_waiting_for_its_timeout() {
+    let mut bench = Bench::new();
+    bench.nodes.values_mut().for_each(|node| node.mute = true);
+    bench.write(1, 0);
+    bench.tell(Event::CloseVolume { volume: V });
+    // A group that is not served yet can adopt other quorums only under a new generation (rule RC1).
+    bench.lineage.policy = Some(ReplicaPolicy {
+        revision: Default::default(),
+        replicas: 3,
+        quorums: Quorums {
+            write_quorum: 3,
+            ..description().quorums
+        },
+        needs_confirmation: false,
+    });
+    bench.tell(Event::Revised { volume: V });
+    bench.pass(CoreLimits::DEFAULT.close_timeout / 4);
+    assert!(matches!(bench.replies.get(&OpId(1)), Some(Err(VolumeError::Shutdown))));
+    let is_released = matches!(bench.asked.last(), Some(MetaCall::Detach { .. }));
+    assert!(bench.closed && is_released, "{:?}", bench.asked);
 }
 
 #[test]

@@ -8,9 +8,10 @@
 //! - If the device has lost commits and nobody could detect that, an empty device replaces it before its node starts.
 //!
 //! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
-//! is the only spare for a group without a quorum. If the disk's damaged index blocks a group and each spare is
-//! draining, the operator cancels the drains. If there is no spare at all, or an unreadable part of its index keeps a
-//! change of the replicas waiting or keeps it from rejoining a group without a spare, the operator replaces the disk.
+//! is the only spare for a group without a quorum. If the disk's damaged index or its replacement blocks a group, and
+//! each spare is draining, the operator cancels the drains. If there is no spare at all, or an unreadable part of its
+//! index keeps a change of the replicas waiting or keeps it from rejoining a group without a spare, the operator
+//! replaces the disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -171,7 +172,7 @@ impl World {
         {
             self.restart_with_new_disk();
         }
-        if self.is_bad_disk_blocking_without_spare() {
+        if self.is_bad_disk_blocking_without_spare() || self.is_replaced_disk_without_spare() {
             self.make_room()?;
         }
         if self.is_bad_disk_blocking_its_only_place() {
@@ -198,6 +199,17 @@ impl World {
             let spares = self.spares_for_bad_disk(group);
             !spares.is_empty() && spares.iter().all(|node| self.is_draining(state, *node))
         })
+    }
+
+    /// Whether everything has healed, the faulty disk was replaced, and a group has lost its quorum with it and has no
+    /// place for a new replica. The problem `no-spare` then asks the operator to provide one.
+    fn is_replaced_disk_without_spare(&self) -> bool {
+        let Some(state) = self.newest_state() else { return false };
+        let lacks_spare = |(id, group): (&GroupId, &Group)| {
+            let needed = state.volumes()[&id.volume].quorums().in_sync_min();
+            self.places(state, &self.present_members(group)) < needed
+        };
+        self.faulting.healed_at.is_some() && self.setup.has_renewed() && state.groups().iter().any(lacks_spare)
     }
 
     /// Whether everything has healed, a replica on the faulty disk blocks a group that can't eject it (rule 20), no

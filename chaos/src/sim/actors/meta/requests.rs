@@ -11,7 +11,7 @@ use cairn_meta::leader::twins::Sender;
 use cairn_meta::raft::RequestOutcome;
 use cairn_meta::state::access::{Access, Caller};
 use cairn_meta::state::command::{
-    ClusterCommand, Command, GuestCommand, Logged, NodeCommand, RecoveryCommand, VolumeRef,
+    ClusterCommand, Command, GuestCommand, Logged, RecoveryCommand, RegisterNode, VolumeRef,
 };
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{Outcome, Refusal};
@@ -152,6 +152,14 @@ impl MetaActor {
                 let sender = Sender {
                     instance_id: instance_id_of(from),
                     ..Sender::default()
+                };
+                // A node counts as upgraded once the level has risen, but the twin keeps its old program.
+                let register = &RegisterNode {
+                    feature_level: match from {
+                        Process::Twin => register.feature_level,
+                        _ => level.0,
+                    },
+                    ..register.clone()
                 };
                 let mut screening = leader.screen_registration(&cx, &access, &sender, register)?;
                 // A simulated node has one device, so its registration is admitted or withheld as a whole.
@@ -316,7 +324,6 @@ fn set_caller_level(command: &mut Command, level: Level, cluster: Level) {
         Command::Guest(GuestCommand::Attach(attach)) => attach.process.level = level,
         Command::Cluster(ClusterCommand::RegisterExport(register)) => register.export.level = level,
         Command::Recovery(RecoveryCommand::NoteHolding(holding)) => holding.level = level,
-        Command::Node(NodeCommand::RegisterNode(register)) => register.feature_level = level.0,
         _ => {}
     }
 }

@@ -5,22 +5,15 @@ use cairn_proto::ids::{GuestName, GuestTurn};
 
 use super::{Guests, LastClaim};
 
-/// The guests in the descriptor of a late holder, which the recovery has not found on any device.
-pub(in crate::state) struct LateGuests {
-    /// The descriptor's record. It names no owner if that guest has disconnected since the recovery.
-    pub(in crate::state) guests: Guests,
-    /// Whether the descriptor is known to be newer than the recovered one. That is unknown after a second recovery.
-    pub(in crate::state) is_newer: bool,
-}
-
 impl Guests {
-    /// Merges `late` into this record. `first_turn` is the turn that the recovery has started.
+    /// Merges `reported`, the guests in a late holder's descriptor, into this record. That descriptor is newer than the
+    /// recovered one, and names no owner if that guest has disconnected since. `first_turn` is the turn that the
+    /// recovery has started.
     ///
     /// No client has attached the volume after the recovery, so a guest that was granted it meanwhile has not used it.
     /// Such a grant is revoked if the holder knows that the guest has lost the disk. Any other grant, and an eviction,
     /// take the disk from the holder's guest.
-    pub(in crate::state) fn merge_late(&mut self, late: &LateGuests, first_turn: GuestTurn, time_ms: u64) {
-        let reported = &late.guests;
+    pub(in crate::state) fn merge_late(&mut self, reported: &Guests, first_turn: GuestTurn, time_ms: u64) {
         // The missing names come first, so that they push no entry of this merge out of a full list.
         let mut missing = reported.lost_names();
         missing.retain(|name| !self.lists_as_lost(*name) && self.name() != Some(*name));
@@ -28,7 +21,7 @@ impl Guests {
             self.record_lost(name, LastClaim::default(), "another guest", 0);
         }
         let is_first_turn = self.turn == first_turn;
-        if is_first_turn && late.is_newer {
+        if is_first_turn {
             self.shared = reported.shared;
         }
         if self.name() == reported.name() {
@@ -54,7 +47,7 @@ impl Guests {
         // The older record may list the holder's guest as a reader, or as the target of a migration. Recovered entries
         // have no time, unlike those of guests that were refused after the recovery.
         let entry = self.lost.iter().find(|it| Some(it.name) == reported.name());
-        if entry.is_none_or(|it| late.is_newer && it.time_ms == 0) {
+        if entry.is_none_or(|it| it.time_ms == 0) {
             self.lost.retain(|it| Some(it.name) != reported.name());
             (self.guest, self.last_family) = (reported.guest.clone(), reported.last_family);
         }

@@ -20,7 +20,6 @@ use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 pub use self::arbitration::{ArbitrateClaim, Liveness};
 pub use self::devices::EvictVolume;
 use self::devices::FOLLOWER;
-pub(in crate::state) use self::late::LateGuests;
 use super::Refusal;
 use super::codec::{self, Decoder, Encoder, fields, record};
 use super::command::{Attach, VolumeRef};

@@ -4,7 +4,7 @@ use cairn_proto::guests::{Claim, ClaimKind, Guest};
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName};
 
 use super::operation_tests::{after, recover};
-use super::tests::{holding, told};
+use super::tests::{finish, holding, recovered, told};
 use crate::state::command::EvictVolume;
 use crate::state::guests::Guests;
 use crate::state::history::tests::V;
@@ -119,4 +119,40 @@ fn refused_guest_stays_lost_after_a_late_report() {
         volume.guests.lost.extend(Guests::of_names(false, None, &[NEW]).lost);
     });
     assert_eq!(guests, (Some(HOLDING), vec![FORMER, NEW]));
+}
+
+/// Lets a holder report after two recoveries, the second of them from a backup of the first. Of the records "`FORMER`
+/// has the disk" and "`HOLDING` has taken it", the devices have the one and the holder has the other.
+fn guests_after_two_recoveries(has_holder_newer: bool) -> Names {
+    let (mut old, [nothing, ..]) = after(|_| ());
+    old.apply(attach("v", 1, true)).unwrap();
+    let [older, newer] = [(FORMER, &[][..]), (HOLDING, &[FORMER])].map(|(name, lost)| {
+        let volume = old.0.find_mut(&by_name("v")).unwrap().1;
+        volume.guests = Guests::of_names(false, Some(name), lost);
+        volume.revise_urgently();
+        old.0.update_lookup();
+        told(&old, V)
+    });
+    let (on_devices, of_holder) = if has_holder_newer {
+        (older, newer)
+    } else {
+        (newer, older)
+    };
+    let mut second = recovered(&recover(&nothing, &[&on_devices]).0, 20);
+    second.hear(&[1, 2, 3], &[&on_devices]);
+    second.hear(&[4], &[]);
+    second.apply(finish(&[], &[])).unwrap();
+    second.apply(holding(1, &of_holder)).unwrap();
+    let guests = &second.0.volumes()[&V].guests;
+    (guests.name(), guests.lost_names())
+}
+
+#[test]
+fn newer_record_of_guests_wins_after_two_recoveries() {
+    for has_holder_newer in [true, false] {
+        assert_eq!(
+            guests_after_two_recoveries(has_holder_newer),
+            (Some(HOLDING), vec![FORMER])
+        );
+    }
 }

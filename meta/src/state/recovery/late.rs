@@ -9,7 +9,6 @@ use cairn_proto::volume_report::VolumeReport;
 use super::ReportedConfig;
 use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventDetails};
-use crate::state::guests::LateGuests;
 use crate::state::model::{Group, Holder, State, Volume};
 
 impl State {
@@ -72,12 +71,9 @@ impl State {
             if recovered_age != report.descriptor.as_ref().map(|it| it.order_key()) {
                 let mut guests = reported.guests.clone();
                 guests.guest.take_if(|owner| disconnected.contains(&owner.guest.name));
-                let is_newer = recovered_age.is_some();
                 let first_turn = GuestTurn::after_recovery(self.incarnation);
                 let volume = self.volumes.get_mut(&id).expect("the volume is served");
-                volume
-                    .guests
-                    .merge_late(&LateGuests { guests, is_newer }, first_turn, time_ms);
+                volume.guests.merge_late(&guests, first_turn, time_ms);
             }
         }
         if let Some(shown) = &report.table {

@@ -95,7 +95,8 @@ tables! {
         /// grant (rule M4).
         pub last_grants: Map<VolumeId, LastGrant>,
         /// For each volume that was put back into service without its holder: the age of the record that was found, as
-        /// a descriptor's order key. An older descriptor of a late holder is ignored (rule M6).
+        /// a descriptor's order key. An older descriptor of a late holder is ignored (rule M6). The entry survives
+        /// further recoveries, so each volume that still waits for its holder has one.
         pub served_from: Map<VolumeId, (ClusterIncarnation, Revision)>,
         /// For each volume whose holder has not reported yet, the guests that have disconnected meanwhile (rule D7).
         pub disconnected: Map<VolumeId, BTreeSet<GuestName>>,

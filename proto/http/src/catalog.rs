@@ -205,7 +205,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_meta_pool_writable_bytes",
             "Bytes that guests can still write, assuming three replicas, by `medium` (device class)."),
         gauge("cairn_meta_pool_fullest_ratio",
-            "Utilization of the fullest device, from 0 to 1, by `medium` (device class)."),
+            "Utilization of the fullest device that is not down, from 0 to 1, by `medium` (device class)."),
         gauge("cairn_meta_exports", "Registered export processes, by `state`."),
         gauge("cairn_meta_nvme_volumes", "Volumes with NVMe hosts."),
         gauge("cairn_meta_feature_level",

@@ -135,7 +135,7 @@ fn move_stays_recorded_until_the_surplus_replica_leaves_the_group() {
 fn move_in_a_group_with_a_surplus_member_is_started_only_once() {
     let mut story = Story::new();
     story.attach(1, false);
-    // Two members were ejected and replaced in turn, and all of them are back in sync.
+    // The group has one member too many, as after the return of a member that was already replaced.
     let id = *story.fixture.0.groups().keys().next().unwrap();
     let in_sync = [1, 2, 3, 4].map(device).to_vec();
     story.fixture.0.put_group(

@@ -1,9 +1,13 @@
 //! Block-aligned buffers, which can be passed directly to a device opened with `O_DIRECT`.
 //!
-//! Dropped buffers go into a bounded per-thread pool for reuse. A fresh page from the kernel costs a page fault and
-//! zeroing, which for large requests exceeds all other processing.
+//! Each thread has a bounded pool of buffers for reuse. A fresh page from the kernel costs a page fault and zeroing,
+//! which for large requests exceeds all other processing. A dropped buffer returns to the pool of the thread that has
+//! allocated it, because one thread often fills the buffers that another one drops.
+//!
+//! No thread ever waits for the lock of a pool. If it is taken, the buffer is allocated or freed instead.
 
-use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 
@@ -31,6 +35,8 @@ pub struct BlockBuf {
     /// Backing memory, rounded up to the size class, so possibly longer than `blocks`.
     pages: Vec<Page>,
     blocks: usize,
+    /// The pool of the thread that has allocated the buffer. It ends with that thread.
+    pool: Weak<Mutex<BufferPool>>,
 }
 
 impl BlockBuf {
@@ -80,7 +86,8 @@ impl BlockBuf {
     fn fresh(blocks: usize) -> BlockBuf {
         // A zeroed allocation avoids clearing fresh kernel pages a second time.
         let pages = bytemuck::zeroed_vec(size_of_class(blocks));
-        BlockBuf { pages, blocks }
+        let pool = POOL.try_with(Arc::downgrade).unwrap_or_default();
+        BlockBuf { pages, blocks, pool }
     }
 
     /// Converts the buffer into immutable, shareable `Bytes` without copying.
@@ -129,9 +136,11 @@ impl std::ops::DerefMut for BlockBuf {
 
 impl Drop for BlockBuf {
     fn drop(&mut self) {
-        let pages = std::mem::take(&mut self.pages);
-        // The pool is unavailable while the thread exits; the memory is then simply freed.
-        let _ = KEPT.try_with(|kept| kept.borrow_mut().put(pages));
+        if let Some(pool) = self.pool.upgrade()
+            && let Ok(mut pool) = pool.try_lock()
+        {
+            pool.put(std::mem::take(&mut self.pages));
+        }
     }
 }
 
@@ -162,20 +171,23 @@ fn size_of_class(blocks: usize) -> usize {
 /// Per-thread pool of unused buffers, keyed by size class.
 #[derive(Default)]
 struct BufferPool {
-    by_size: std::collections::BTreeMap<usize, Vec<Vec<Page>>>,
+    by_size: BTreeMap<usize, Vec<Vec<Page>>>,
     blocks: usize,
 }
 
 thread_local! {
-    static KEPT: RefCell<BufferPool> = RefCell::default();
+    static POOL: Arc<Mutex<BufferPool>> = Arc::default();
 }
 
 /// Takes a buffer for `blocks` blocks from this thread's pool, without clearing it. `None` if the pool has none of that
 /// size.
 fn take_pooled(blocks: usize) -> Option<BlockBuf> {
-    let pages = KEPT.try_with(|kept| kept.borrow_mut().take(size_of_class(blocks)));
-    let pages = pages.ok().flatten()?;
-    Some(BlockBuf { pages, blocks })
+    let take = |pool: &Arc<Mutex<BufferPool>>| {
+        let pages = pool.try_lock().ok()?.take(size_of_class(blocks))?;
+        let pool = Arc::downgrade(pool);
+        Some(BlockBuf { pages, blocks, pool })
+    };
+    POOL.try_with(take).ok().flatten()
 }
 
 impl BufferPool {
@@ -251,15 +263,28 @@ mod tests {
     }
 
     #[test]
+    fn buffer_that_another_thread_drops_returns_to_its_own_pool() {
+        let pooled_blocks = || POOL.with(|pool| pool.lock().unwrap().blocks);
+        let bytes = BlockBuf::zeroed(4).freeze();
+        let other = std::thread::spawn(move || {
+            drop(bytes);
+            (pooled_blocks(), BlockBuf::zeroed(1))
+        });
+        let (pooled_there, of_ended_thread) = other.join().unwrap();
+        drop(of_ended_thread);
+        assert_eq!((pooled_blocks(), pooled_there), (4, 0));
+    }
+
+    #[test]
     fn per_thread_buffer_cache_is_bounded() {
         let all = |sizes: &[usize]| sizes.iter().map(|size| BlockBuf::zeroed(*size)).collect::<Vec<_>>();
         drop(all(&[1024, 1, 1024, 64, 1000, 2000]));
-        let kept = |size| KEPT.with(|kept| kept.borrow().by_size.get(&size).map_or(0, Vec::len));
-        let blocks = KEPT.with(|kept| kept.borrow().blocks);
+        let kept = |size| POOL.with(|pool| pool.lock().unwrap().by_size.get(&size).map_or(0, Vec::len));
+        let blocks = POOL.with(|pool| pool.lock().unwrap().blocks);
         assert!(blocks <= KEPT_BLOCKS_MAX, "{blocks} blocks");
         assert_eq!((kept(1), kept(64), kept(2000)), (1, 1, 0));
         drop(all(&[16; 200]));
-        let blocks = KEPT.with(|kept| kept.borrow().blocks);
+        let blocks = POOL.with(|pool| pool.lock().unwrap().blocks);
         let of_16 = kept(16);
         assert!(blocks <= KEPT_BLOCKS_MAX, "{blocks} blocks");
         assert!(of_16 > 50, "those asked for last take over: {of_16}");

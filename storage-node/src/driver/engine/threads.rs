@@ -72,6 +72,8 @@ struct DiskJob {
     key: usize,
     file: Arc<OwnedFd>,
     op: DiskOp,
+    /// The memory for a read. It comes from the pool of the device's thread, so that the workers need no pools.
+    buffer: Option<BlockBuf>,
 }
 
 struct DiskResult {
@@ -121,14 +123,15 @@ impl Threads {
     }
 
     pub(super) fn disk(&mut self, now: Time, file: &Arc<OwnedFd>, op: DiskOp) {
-        let pool = match op {
-            DiskOp::Read { .. } => &mut self.readers,
-            DiskOp::Write { .. } | DiskOp::Flush { .. } | DiskOp::Discard { .. } => &mut self.writers,
+        let (pool, buffer) = match op {
+            DiskOp::Read { blocks, .. } => (&mut self.readers, Some(BlockBuf::for_overwrite(blocks as usize))),
+            DiskOp::Write { .. } | DiskOp::Flush { .. } | DiskOp::Discard { .. } => (&mut self.writers, None),
         };
         pool.push(DiskJob {
             key: self.disk_operations.insert(now),
             file: file.clone(),
             op,
+            buffer,
         });
     }
 
@@ -314,7 +317,10 @@ impl DiskJob {
         let file = &*self.file;
         let offset = |at: DeviceBlock| at.0 * BLOCK_BYTES as u64;
         let (token, result) = match self.op {
-            DiskOp::Read { token, at, blocks } => (token, read_exact(file, offset(at), blocks)),
+            DiskOp::Read { token, at, .. } => {
+                let buffer = self.buffer.expect("a read has a buffer");
+                (token, read_exact(file, offset(at), buffer))
+            }
             DiskOp::Write {
                 token,
                 at,
@@ -340,8 +346,7 @@ impl DiskJob {
     }
 }
 
-fn read_exact(file: &OwnedFd, offset: u64, blocks: u32) -> Result<Bytes, Errno> {
-    let mut buffer = BlockBuf::for_overwrite(blocks as usize);
+fn read_exact(file: &OwnedFd, offset: u64, mut buffer: BlockBuf) -> Result<Bytes, Errno> {
     let mut filled = 0;
     while filled < buffer.len() {
         match retry_on_intr(|| rustix::io::pread(file, &mut buffer[filled..], offset + filled as u64))? {

@@ -131,6 +131,10 @@ pub fn messages() -> Vec<Message> {
 fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
     let group = GroupIndex(2);
     let capability = capability();
+    let ticket = Ticket {
+        device: DeviceUuid([3; 16]),
+        nonce: [9; 16],
+    };
     vec![
         Message::Hello(Hello {
             version_min: 1,
@@ -183,6 +187,9 @@ fn of_sessions(holder: Holder, version: Version) -> Vec<Message> {
         Message::Pong(Empty),
         Message::Credit(Credit { bytes: 1 << 20 }),
         Message::Close(Empty),
+        Message::Invite(ticket),
+        Message::Accept(ticket),
+        Message::Switch(Empty),
         Message::Stopping(Empty),
         Message::TestOnly(Empty),
         Message::Echo(cairn_proto::message::Padding { bytes: 8 }),

@@ -19,8 +19,7 @@ pub(super) struct Transfer {
     pub(super) transport: Box<Transport>,
     /// The socket's readiness, as far as the helper knows it. Later events go to the driver thread.
     pub(super) readiness: Readiness,
-    /// A view of the front of the connection's send queue. The queue keeps its buffers, so that they return to the
-    /// driver thread's buffer pool (TL5).
+    /// A view of the front of the connection's send queue.
     plain: Outbox,
     offered_bytes: u64,
     pub(super) calls: SyscallCounts,

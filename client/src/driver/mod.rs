@@ -7,10 +7,11 @@
 //! tokio runtime through a bounded channel. Its results return through a mailbox that wakes the thread. With
 //! TLS, `helpers` borrow a connection's `transport` for long frames.
 //!
-//! Reading order: `thread` (the loop), `frontends` and `context` (the guest side), `nodes` and `channels` (the device
-//! side), `volumes` (open volumes and their users), `meta`, `unlock` and `mailbox` (work on other threads), [`library`]
-//! (the frontend for programs). `sessions` and `host` identify guests. `running` starts the threads; `peers` and
-//! `directory` are their only shared state, besides the counters of the [window](crate::core::window).
+//! Reading order: `thread` (the loop), `frontends` and `context` (the guest side), `nodes`, `channels` and
+//! `dedicated` (the device side), `volumes` (open volumes and their users), `meta`, `unlock` and `mailbox` (work on
+//! other threads), [`library`] (the frontend for programs). `sessions` and `host` identify guests. `running` starts the
+//! threads; `peers` and `directory` are their only shared state, besides the counters of the
+//! [window](crate::core::window).
 
 pub mod library;
 pub mod limits;
@@ -20,6 +21,7 @@ pub mod testing;
 
 mod channels;
 pub(crate) mod context;
+mod dedicated;
 mod directory;
 mod frontends;
 mod helpers;

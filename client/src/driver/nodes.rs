@@ -9,7 +9,7 @@ use cairn_api::internal::PathFault;
 use cairn_proto::frame::{ChannelId, EncodedFrame};
 use cairn_proto::ids::Correlation;
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::message::{Envelope, Hello, Message, Purpose, features};
+use cairn_proto::message::{Empty, Envelope, Hello, Message, Purpose, Ticket, features};
 use cairn_proto::time::Time;
 use cairn_trust::TrustError;
 use cairn_wire::fan_out::{FAN_OUT_MAX, Output};
@@ -21,6 +21,7 @@ use mio::Interest;
 use mio::net::{TcpStream, UnixStream};
 
 use super::channels::{Channels, Session, Sharing};
+use super::dedicated::Path;
 use super::helpers::Transfer;
 use super::limits::{ADDRESS_TIMEOUT, ADDRESSES_MAX, LOST_LATELY, LOST_MAX, RECONNECT_JITTER_MAX, ROUNDS_MAX};
 use super::loss::LossSampler;
@@ -83,6 +84,7 @@ pub(super) struct Link {
     /// The logical connection to one device for which this connection to the node was opened. Other devices of the node
     /// may share it later.
     first: Session,
+    path: Path,
     channels: Channels,
     stage: Stage,
     /// The keys accepted for the node. After the TLS handshake, only the key with which it authenticated.
@@ -95,6 +97,24 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// Creates a connection that is not established yet. `first` gets its first channel.
+    fn new(first: Session, target: Target, path: Path) -> Box<Link> {
+        let mut channels = Channels::default();
+        channels.add(first);
+        Box::new(Link {
+            readiness: Readiness::default(),
+            first,
+            path,
+            channels,
+            stage: Stage::Resolving,
+            keys: target.keys.clone(),
+            target,
+            outbox: Outbox::default(),
+            measured: None,
+            loss: LossSampler::default(),
+        })
+    }
+
     /// Returns the time until which the connection attempt is delayed, if it is.
     pub(super) fn delayed_until(&self) -> Option<Time> {
         match self.stage {
@@ -147,18 +167,8 @@ impl Driver {
         self.links.insert((target.clone(), key));
         let conn = session.conn;
         let addresses = target.addresses.clone();
-        let mut link = Box::new(Link {
-            readiness: Readiness::default(),
-            first: session,
-            channels: Channels::default(),
-            stage: Stage::Resolving,
-            keys: target.keys.clone(),
-            target,
-            outbox: Outbox::default(),
-            measured: None,
-            loss: LossSampler::default(),
-        });
-        self.by_conn.insert(conn, (key, link.channels.add(session)));
+        let link = Link::new(session, target, Path::Channel);
+        self.by_conn.insert(conn, (key, ChannelId::FIRST));
         if self.keyring.are_revoked(&link.keys) {
             return self.link_gone(key, &link, true);
         }
@@ -170,6 +180,25 @@ impl Driver {
                 Err(_) => self.link_gone(key, &link, true),
             },
         }
+    }
+
+    /// Opens a dedicated connection for the session on `channel` of the connection `shared`, to the same address.
+    pub(super) fn connect_dedicated(&mut self, (shared, channel): (usize, ChannelId), ticket: Ticket) {
+        let Some(Source::Node(shared)) = &self.sources[shared] else {
+            unreachable!("a session has a connection")
+        };
+        let (Stage::Up { address, .. }, Some(session)) = (&shared.stage, shared.channels.session(channel)) else {
+            unreachable!("the channel has delivered an invitation")
+        };
+        let address = *address;
+        let mut link = Link::new(session, shared.target.clone(), Path::Dedicated);
+        link.channels.sharing = Sharing::Exclusive;
+        let accept = Envelope::new(Correlation(0), Message::Accept(ticket));
+        link.outbox.push_frame(accept.encode());
+        let key = self.sources.insert(None);
+        self.links.insert((link.target.clone(), key));
+        self.dedicated.add(session.conn, self.by_conn[&session.conn], key);
+        self.try_addresses(key, link, [address].into());
     }
 
     pub(super) fn resolved(&mut self, conn: ConnId, addresses: Vec<SocketAddr>) {
@@ -272,6 +301,11 @@ impl Driver {
         let Stage::Up { address, rest, .. } = std::mem::replace(&mut link.stage, Stage::Resolving) else {
             unreachable!("a handshake was under way")
         };
+        if link.path == Path::Dedicated {
+            // The node may have got a new key since the session began. The session continues on its channel.
+            tracing::debug!(device = %link.first.device, %why, "can't authenticate a dedicated connection");
+            return self.link_gone(key, &link, true);
+        }
         self.metrics.device_wrong_key.increment(1);
         self.report_fault(&link, PathFault::WrongPeer);
         if self.keyring.impersonated.len() >= LOST_MAX {
@@ -298,7 +332,7 @@ impl Driver {
         };
         let wire = match stream {
             Stream::Unix(_) => {
-                self.core.handle(self.now, Event::Connected { conn: link.first.conn });
+                self.report_connected(link);
                 Encryption::Plain
             }
             Stream::Tcp(_) => {
@@ -312,6 +346,13 @@ impl Driver {
             address,
             rest,
         };
+    }
+
+    /// Notifies the core that the session which has opened `link` can send its hello.
+    fn report_connected(&mut self, link: &Link) {
+        if link.path == Path::Channel {
+            self.core.handle(self.now, Event::Connected { conn: link.first.conn });
+        }
     }
 
     fn receive(&mut self, key: usize, link: &mut Link) -> Result<(), CloseReason> {
@@ -329,7 +370,7 @@ impl Driver {
                 link.keys = vec![peer.map_err(|_| CloseReason::Revoked)?.fingerprint];
                 self.keyring.impersonated.remove(&link.first.device);
                 self.metrics.device_handshakes.increment(1);
-                self.core.handle(self.now, Event::Connected { conn: link.first.conn });
+                self.report_connected(link);
             }
             self.deliver(key, link)?;
         }
@@ -365,7 +406,7 @@ impl Driver {
             }
         }
         // The node may have sent the frame before it learned that the channel was closed.
-        let Some(Session { conn, device }) = link.channels.session(channel) else {
+        let Some(session) = link.channels.session(channel) else {
             return;
         };
         match &envelope.message {
@@ -373,18 +414,44 @@ impl Driver {
             Message::Close(_) => {
                 link.channels.closed(channel);
                 link.measured = None;
-                self.session_gone(conn, false);
+                self.path_gone(session.conn, link.path, false);
             }
-            message => {
-                self.metrics.record_response(message);
-                if let Message::Durable(done) = message {
-                    self.busy_poll.record_write(self.now, done.device_time());
+            Message::Invite(ticket) => self.dedicated.record_invitation(session.conn, *ticket),
+            Message::Switch(_) => self.switch_path(link, channel, session),
+            _ => {
+                if let Some(envelope) = self.hold_if_early(session.conn, link.path, envelope) {
+                    self.handle_response(link, session, envelope);
                 }
-                if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
-                    self.metrics.round_trip(device.uuid, self.now.saturating_since(since));
-                }
-                self.core.handle(self.now, Event::Frame { conn, envelope });
             }
+        }
+    }
+
+    fn handle_response(&mut self, link: &mut Link, Session { conn, device }: Session, envelope: Envelope) {
+        self.metrics.record_response(&envelope.message);
+        if let Message::Durable(done) = &envelope.message {
+            self.busy_poll.record_write(self.now, done.device_time());
+        }
+        if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
+            self.metrics.round_trip(device.uuid, self.now.saturating_since(since));
+        }
+        self.core.handle(self.now, Event::Frame { conn, envelope });
+    }
+
+    /// Follows the device to the session's other path, after its `Switch` on `link`.
+    fn switch_path(&mut self, link: &mut Link, channel: ChannelId, session: Session) {
+        link.measured = None;
+        let is_open = self.by_conn.contains_key(&session.conn);
+        let Some((next, early)) = self.dedicated.switch(session.conn, link.path).filter(|_| is_open) else {
+            // The other path has broken, perhaps with frames of the session on it (rule DE3).
+            link.channels.close(channel, &mut link.outbox);
+            self.end_session(session.conn, false);
+            return self.path_gone(session.conn, link.path, false);
+        };
+        let switch = Envelope::new(Correlation(0), Message::Switch(Empty));
+        link.channels.send(channel, switch.encode(), &mut link.outbox);
+        self.by_conn.insert(session.conn, next);
+        for envelope in early {
+            self.handle_response(link, session, envelope);
         }
     }
 
@@ -423,9 +490,9 @@ impl Driver {
         self.put_back(key, link, result);
     }
 
-    /// Notifies the core of `fault` for each session that `link` carries.
+    /// Notifies the core of a `fault` in establishing `link`, for each session that waits for it.
     fn report_fault(&mut self, link: &Link, fault: PathFault) {
-        for Session { conn, .. } in link.channels.sessions() {
+        for Session { conn, .. } in link.channels.sessions().filter(|_| link.path == Path::Channel) {
             self.core.handle(self.now, Event::PathFault { conn, fault });
         }
     }
@@ -458,7 +525,7 @@ impl Driver {
 
     /// Encodes `envelope` once, and queues it on each connection in `to`.
     pub(super) fn send(&mut self, to: &[ConnId], envelope: &Envelope) {
-        let frame = encode(envelope);
+        let frame = envelope.encode();
         for conn in to {
             let Some(&(key, channel)) = self.by_conn.get(conn) else {
                 continue;
@@ -470,7 +537,11 @@ impl Driver {
                 link.measured = Some((envelope.correlation, self.now));
             }
             self.metrics.sent(&envelope.message);
-            link.channels.send(channel, frame.clone(), &mut link.outbox);
+            let frame = match &envelope.message {
+                Message::Hello(hello) => encode_hello(envelope, hello, &link.target),
+                _ => frame.clone(),
+            };
+            link.channels.send(channel, frame, &mut link.outbox);
             self.unsent.insert(key);
         }
     }
@@ -541,7 +612,17 @@ impl Driver {
             None => Ok(()),
         };
         if let Err(over) = result.and(watched.map_err(CloseReason::Lost)) {
-            tracing::info!(addresses = ?link.target.addresses, "connection to a storage node closed: {over}");
+            if link.path == Path::Dedicated && !self.dedicated.is_in_use(link.first.conn) {
+                // The session has moved back to its channel, or has never left it.
+                tracing::debug!(device = %link.first.device, "unused dedicated connection closed: {over}");
+                return self.link_gone(key, &link, false);
+            }
+            match link.path {
+                Path::Channel => {
+                    tracing::info!(addresses = ?link.target.addresses, "connection to a storage node closed: {over}")
+                }
+                Path::Dedicated => tracing::info!(device = %link.first.device, "dedicated connection closed: {over}"),
+            }
             if self.lost.len() >= LOST_MAX {
                 self.lost.clear();
             }
@@ -559,13 +640,19 @@ impl Driver {
         self.sources[key] = Some(Source::Node(link));
     }
 
-    /// Closes the core's session `conn`. The connection is closed with its last session.
+    /// Closes the core's session `conn`.
     pub(super) fn disconnect(&mut self, conn: ConnId) {
-        let Some((key, channel)) = self.by_conn.remove(&conn) else {
-            return;
-        };
+        let current = self.by_conn.remove(&conn);
+        let paths = self.dedicated.remove(conn).unwrap_or([current, None]);
+        for (key, channel) in paths.into_iter().flatten() {
+            self.close_channel(key, channel);
+        }
+    }
+
+    /// Closes a channel of the connection `key`. The connection is closed with its last channel.
+    pub(super) fn close_channel(&mut self, key: usize, channel: ChannelId) {
         let Some(Source::Node(mut link)) = self.sources[key].take() else {
-            unreachable!("{conn:?} has a connection")
+            unreachable!("{channel:?} has a connection")
         };
         link.channels.close(channel, &mut link.outbox);
         link.measured = None;
@@ -593,11 +680,15 @@ impl Driver {
         self.remove_link(key, link);
         link.channels
             .sessions()
-            .for_each(|session| self.session_gone(session.conn, refused));
+            .for_each(|session| self.path_gone(session.conn, link.path, refused));
     }
 
-    fn session_gone(&mut self, conn: ConnId, refused: bool) {
-        self.by_conn.remove(&conn);
+    /// Notifies the core that its session `conn` has ended, unless it knows that. A path that is left is closed later.
+    pub(super) fn end_session(&mut self, conn: ConnId, refused: bool) {
+        if self.by_conn.remove(&conn).is_none() {
+            return;
+        }
+        self.dedicated.record_end(conn);
         if refused {
             self.metrics.device_refused.increment(1);
         }
@@ -605,12 +696,14 @@ impl Driver {
     }
 }
 
-/// Encodes a frame. In a `Hello`, adds the feature flag that offers to multiplex the connection.
-fn encode(envelope: &Envelope) -> EncodedFrame {
-    let Message::Hello(hello) = &envelope.message else {
-        return envelope.encode();
+/// Encodes the `hello` in `envelope`, with the feature flags that concern only the drivers.
+fn encode_hello(envelope: &Envelope, hello: &Hello, target: &Target) -> EncodedFrame {
+    let dedicated = if target.is_bulk {
+        features::NONE
+    } else {
+        features::DEDICATED
     };
-    let features = hello.features | features::CHANNELS;
+    let features = hello.features | features::CHANNELS | dedicated;
     let message = Message::Hello(Hello {
         features,
         ..hello.clone()

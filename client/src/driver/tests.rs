@@ -1,6 +1,7 @@
 //! The driver with stand-ins for the core and for meta. `cairn-export` has the tests with guests.
 
 mod channels;
+mod dedicated;
 mod helpers;
 mod programs;
 mod tls;

@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 
 use super::Core;
 use super::channels::Session;
+use super::dedicated::DedicatedSessions;
 use super::frontends::{Entry, FrontendId, MetaTicket};
 use super::helpers::Helpers;
 use super::host::Host;
@@ -93,8 +94,9 @@ pub(super) struct Driver {
     /// The keys of all frontends in `sources`.
     pub(super) frontends: BTreeSet<usize>,
     /// Maps each of the core's logical connections to a device to the key (in `sources`) of the node connection that
-    /// carries it, and to its channel on that connection.
+    /// carries its requests, and to its channel on that connection.
     pub(super) by_conn: BTreeMap<ConnId, (usize, ChannelId)>,
+    pub(super) dedicated: DedicatedSessions,
     /// The keys of all connections to nodes, ordered by target.
     pub(super) links: BTreeSet<(Target, usize)>,
     /// The ready queue: keys of frontends and connections that have work to do.
@@ -168,6 +170,7 @@ impl Driver {
             frontends: BTreeSet::new(),
             sources: Slab::new(),
             by_conn: BTreeMap::new(),
+            dedicated: DedicatedSessions::default(),
             links: BTreeSet::new(),
             ready: VecDeque::new(),
             resumed: BTreeSet::new(),
@@ -341,6 +344,7 @@ impl Driver {
                 self.notify_at(key, frontend::Event::Resume);
                 continue;
             }
+            self.update_dedicated();
             if self.unsent.is_empty() {
                 return;
             }

@@ -83,6 +83,8 @@ pub const ALL: &[(&str, &[Metric])] = &[
         gauge("cairn_node_fetch_connections", "Open connections to other devices, used to copy replica data."),
         gauge("cairn_node_connections",
             "Open client sessions. The sessions of one client share one connection to the node."),
+        gauge("cairn_node_connections_dedicated",
+            "Sessions that bypass the node's relay threads because they are busy. Only a node with several devices has relays."),
         gauge("cairn_node_connections_unauthenticated", "Open connections that have not authenticated yet."),
         counter("cairn_node_connections_accepted_total",
             "Connections accepted. Connections shared by several devices are counted under device `all`."),

@@ -1,11 +1,12 @@
-//! Flow-control message for the channels of a shared connection. Only the I/O drivers handle it; the state machines
-//! never see it. See DESIGN.md, "Channels".
+//! Messages about the channels of a shared connection. Only the I/O drivers handle them; the state machines never see
+//! them. See DESIGN.md, "Channels" and "Dedicated connections".
 
 use bytes::Bytes;
 
 use super::no_data;
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::DataPart;
+use crate::ids::DeviceUuid;
 
 /// Flow-control credit: the device has consumed frames of this channel (one session on a shared connection), so the
 /// client may send more.
@@ -25,5 +26,30 @@ impl Credit {
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Credit, DecodeError> {
         no_data(&data)?;
         Ok(Credit { bytes: reader.u64()? })
+    }
+}
+
+/// The permission to open one dedicated connection for an existing session with a device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ticket {
+    /// The device that has issued the ticket.
+    pub device: DeviceUuid,
+    /// A random number by which the device finds the session.
+    pub nonce: [u8; 16],
+}
+
+impl Ticket {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
+        out.put_bytes(&self.device.0);
+        out.put_bytes(&self.nonce);
+        DataPart::new()
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Ticket, DecodeError> {
+        no_data(&data)?;
+        Ok(Ticket {
+            device: DeviceUuid(reader.array()?),
+            nonce: reader.array()?,
+        })
     }
 }

@@ -23,6 +23,8 @@ pub mod features {
     pub const CHANNELS: u64 = 2;
     /// The device responds to [`Echo`](super::super::Message::Echo).
     pub const ECHO: u64 = 4;
+    /// The client wants an [`Invite`](super::super::Message::Invite) when this session gets busy.
+    pub const DEDICATED: u64 = 8;
 }
 
 /// Kind of traffic that a connection carries. Repair and scrub never share a connection with guest I/O.

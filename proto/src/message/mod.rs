@@ -18,7 +18,7 @@ mod views;
 mod write;
 
 use bytes::Bytes;
-pub use channel::Credit;
+pub use channel::{Credit, Ticket};
 pub use collect::{Collect, Collected};
 pub use copy::{Copy, CopySource};
 pub use copy_hole::CopyHole;
@@ -114,6 +114,13 @@ messages! {
     Echo(Padding) = 0x08,
     /// Response to `Echo`, with the same padding.
     Echoed(Padding) = 0x09,
+    /// Invites the client to move this channel's session to a dedicated connection. The client may ignore it.
+    Invite(Ticket) = 0x0a,
+    /// The client's first frame on a dedicated connection.
+    Accept(Ticket) = 0x0b,
+    /// The sender's last frame before its session continues on the other path: on the dedicated connection if this
+    /// frame is on the channel, and the other way round.
+    Switch(Empty) = 0x0c,
     /// Request that a device fence a volume's earlier writers: it durably records the sender's fencing token, and
     /// rejects all lower ones from then on.
     Seal(Seal) = 0x10,
@@ -208,7 +215,7 @@ impl Message {
             M::Ping(_) | M::Seal(_) | M::Describe(_) | M::Join(_) | M::Confirm(_) | M::Release(_) => true,
             M::Write(_) | M::Copy(_) | M::CopyHole(_) | M::Fetch(_) | M::Read(_) | M::Collect(_) => true,
             M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) | M::Echo(_) => true,
-            M::Echoed(_) | M::TestOnly(_) => false,
+            M::Echoed(_) | M::TestOnly(_) | M::Invite(_) | M::Accept(_) | M::Switch(_) => false,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
             M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) | M::Stopping(_) => false,

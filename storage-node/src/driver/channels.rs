@@ -1,5 +1,6 @@
 //! The device thread's end of channels. A channel is a client session that a relay thread forwards to the device. The
-//! `DeviceHost` treats each channel as a connection.
+//! `DeviceHost` treats each channel as a connection, also while its frames take a
+//! [dedicated connection](super::dedicated).
 
 use std::collections::VecDeque;
 
@@ -8,6 +9,8 @@ use cairn_proto::message::{Envelope, Message, Write, WriteData};
 use cairn_proto::time::Time;
 use cairn_trust::pool::{Charge, Share};
 
+use super::connection::TrustLevel;
+use super::dedicated::Dedication;
 use super::limits::CREDIT_BYTES_MIN;
 use super::mailbox::{DeviceMessage, RelayMessage, ReturnPath};
 use super::serve::DeviceLoop;
@@ -33,18 +36,22 @@ pub(super) struct Channel {
     /// Set while this client session's requests are paused because too many of its responses are unsent. Holds the time
     /// at which sending last made progress.
     congested: Option<Time>,
+    pub(super) dedication: Dedication,
 }
 
 impl DeviceLoop {
     pub(super) fn poll_mailbox(&mut self) {
         for mail in self.mail.0.take() {
             match mail {
-                DeviceMessage::Accepted(_) | DeviceMessage::Opened(..) if self.stop_deadline.is_some() => {}
+                DeviceMessage::Accepted(_) | DeviceMessage::Opened(..) | DeviceMessage::Dedicated(..)
+                    if self.stop_deadline.is_some() => {}
+                DeviceMessage::Dedicated(connection, ticket, _charge) => self.accept_dedicated(*connection, ticket),
                 DeviceMessage::Codec(result) => self.host.handle_codec(self.now, result),
                 DeviceMessage::Accepted(accepted) => self.network.admit(accepted),
                 DeviceMessage::Opened(back, remote, address, _charge) => {
                     let conn = back.id;
-                    let share = self.network.budget.share(remote.map(|it| it.key));
+                    let owner = remote.map(|it| it.key);
+                    let share = self.network.budget.share(owner);
                     let channel = Channel {
                         return_path: back,
                         address,
@@ -53,6 +60,7 @@ impl DeviceLoop {
                         consumed: 0,
                         unsent: 0,
                         congested: None,
+                        dedication: Dedication::new(owner),
                     };
                     self.channels.insert(conn, channel);
                     self.host.handle(self.now, HostEvent::Connected { conn, remote });
@@ -72,7 +80,7 @@ impl DeviceLoop {
                     self.unsent -= bytes;
                     channel.congested = channel.congested.and(Some(self.now));
                     if channel.unsent < self.limits.send_bytes_low && channel.congested.take().is_some() {
-                        self.host.set_congested(conn, false);
+                        self.clear_congestion(conn);
                         self.dispatch_frames(conn);
                     }
                 }
@@ -81,13 +89,22 @@ impl DeviceLoop {
         }
     }
 
+    /// Lets the host continue the requests of the session `conn`, unless one of its two paths is still congested.
+    pub(super) fn clear_congestion(&mut self, conn: ConnId) {
+        let is_congested = self.channels.get(&conn).is_some_and(|channel| {
+            let socket = channel.dedication.socket();
+            channel.congested.is_some() || socket.is_some_and(|socket| self.network.is_congested(socket))
+        });
+        self.host.set_congested(conn, is_congested);
+    }
+
     /// Passes the queued request frames of the client session `conn` to the device's request handler, as far as the
     /// memory budget allows, and returns flow-control credit to the client.
     pub(super) fn dispatch_frames(&mut self, conn: ConnId) {
         while let Some(channel) = self.channels.get_mut(&conn)
             && let Some((envelope, _)) = channel.waiting.front_mut()
         {
-            if channel.congested.is_some() || self.stop_deadline.is_some() {
+            if channel.congested.is_some() || !channel.dedication.reads_channel() || self.stop_deadline.is_some() {
                 return self.network.budget.remove_waiter(conn);
             }
             if let Some(data) = data_of(&mut envelope.message) {
@@ -104,7 +121,7 @@ impl DeviceLoop {
                     RelayMessage::Consumed(conn, std::mem::take(&mut channel.consumed)),
                 );
             }
-            self.handle_frame(conn, *envelope);
+            self.handle_session_frame(conn, *envelope, cost.amount());
         }
     }
 
@@ -113,9 +130,19 @@ impl DeviceLoop {
     pub(super) fn send_on_channel(&mut self, conn: ConnId, envelope: &Envelope) -> Option<bool> {
         let channel = self.channels.get_mut(&conn)?;
         if matches!(envelope.message, Message::Sealed(_)) {
+            // Either path may carry the data of later writes.
             self.batch.push(&channel.return_path.relay, RelayMessage::Sealed(conn));
+            channel.dedication.trust = TrustLevel::Holder;
+            if let Some(socket) = channel.dedication.socket() {
+                self.network.trust(socket, TrustLevel::Holder);
+            }
         }
-        let frame = envelope.encode().on_channel(channel.return_path.channel);
+        let frame = envelope.encode();
+        channel.dedication.record_response(frame.len());
+        if let Some(socket) = channel.dedication.response_socket() {
+            return Some(self.network.enqueue(socket, frame));
+        }
+        let frame = frame.on_channel(channel.return_path.channel);
         channel.unsent += frame.len();
         self.unsent += frame.len();
         self.batch
@@ -159,6 +186,9 @@ impl DeviceLoop {
         };
         self.unsent -= channel.unsent;
         self.network.budget.remove_waiter(conn);
+        if let Some(socket) = channel.dedication.socket() {
+            self.close_dedicated(socket);
+        }
         true
     }
 }

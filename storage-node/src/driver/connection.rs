@@ -18,12 +18,12 @@ use cairn_wire::outbox::Outbox;
 use cairn_wire::tls::{Encryption, RecordBuffer, Tls, TlsError};
 
 use super::auth::AuthState;
-use super::budget::{Budget, BudgetBuf};
+use super::budget::{Budget, BudgetBuf, Owner};
 use super::limits::{DriverLimits, PROGRESS_BYTES_MIN, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
 use crate::host::{ConnId, PeerId};
 
-/// Frame type of the hello message, the only frame that an unauthenticated peer may send.
-const HELLO_KIND: u8 = 0x01;
+/// Frame types of `Hello` and `Accept`, the only frames with which a connection may begin.
+const OPENING_KINDS: [u8; 2] = [0x01, 0x0b];
 
 /// Result of trying to parse the next frame from a connection.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) enum ParseOutcome {
 /// The kinds of frames that a peer is allowed to send.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum TrustLevel {
-    /// The peer may send only a hello.
+    /// The peer may send only a hello, or the ticket for a dedicated connection.
     Unauthenticated,
     /// The peer's hello was accepted. It may send frames without a data part, which need no allocation.
     HelloAccepted,
@@ -241,8 +241,8 @@ fn admit(header: &FrameHeader, trust: TrustLevel) -> Result<(), FrameError> {
     let refuse = |why| Err(FrameError::Header(DecodeError::Invalid(why)));
     // Unauthenticated peers get no memory: a hello is short and has no data.
     let head_bytes = FRAME_HEADER_BYTES + header.control_bytes as usize;
-    let is_hello = header.kind == HELLO_KIND && header.data_bytes == 0 && head_bytes <= STAGE_BYTES_UNAUTHENTICATED;
-    if trust == TrustLevel::Unauthenticated && !is_hello {
+    let is_short = header.data_bytes == 0 && head_bytes <= STAGE_BYTES_UNAUTHENTICATED;
+    if trust == TrustLevel::Unauthenticated && !(is_short && OPENING_KINDS.contains(&header.kind)) {
         return refuse("type (the first frame must be a handshake)");
     }
     if trust < TrustLevel::Holder && header.data_bytes > 0 {
@@ -359,6 +359,9 @@ pub(super) struct Connection {
     pub(super) congested: bool,
     /// Whether parsing is blocked until memory is available for a frame's data.
     pub(super) starved: bool,
+    /// Whether the connection is neither read nor parsed, because earlier frames of its session are still to arrive on
+    /// a channel (rule DE1).
+    pub(super) paused: bool,
     /// Set once the `DeviceHost` has closed the connection or it has failed. Holds the deadline for sending the
     /// remaining bytes before the socket is closed.
     pub(super) closing: Option<Time>,
@@ -391,8 +394,61 @@ impl Connection {
             outgoing: SendState::default(),
             congested: false,
             starved: false,
+            paused: false,
             closing: None,
             shut: false,
+        }
+    }
+
+    /// Prepares the connection for another thread. Returns it unchanged if it is still in use by this one.
+    pub(super) fn detach(self) -> Result<DetachedConnection, Box<Connection>> {
+        if !self.inbox.is_idle() || !self.outgoing.is_idle() || self.outgoing.plain_bytes() > 0 {
+            return Err(Box::new(self));
+        }
+        match Rc::try_unwrap(self.socket) {
+            Ok(socket) => Ok(DetachedConnection {
+                socket,
+                address: self.address,
+                auth_state: self.auth_state,
+                inbox: self.inbox,
+                outgoing: self.outgoing,
+            }),
+            Err(socket) => Err(Box::new(Connection { socket, ..self })),
+        }
+    }
+}
+
+/// An authenticated connection on its way from a relay thread to a device thread. Dropping it closes the socket.
+pub(super) struct DetachedConnection {
+    socket: OwnedFd,
+    address: String,
+    auth_state: AuthState,
+    inbox: Inbox,
+    outgoing: SendState,
+}
+
+impl DetachedConnection {
+    /// Returns the key with which the peer has authenticated.
+    pub(super) fn owner(&self) -> Owner {
+        match &self.auth_state {
+            AuthState::Authenticated(peer) => Some(peer.fingerprint),
+            AuthState::Local => None,
+            AuthState::Unauthenticated(..) | AuthState::Outgoing(_) => unreachable!("it has delivered a frame"),
+        }
+    }
+
+    /// Returns the connection for the calling thread, paused. `budget` is that thread's.
+    pub(super) fn attach(mut self, budget: &Budget) -> Connection {
+        self.inbox.share = Some(budget.share(self.owner()));
+        // The pause is not the peer's fault, so it does not count towards the frame timeout.
+        self.inbox.since = None;
+        Connection {
+            address: self.address,
+            auth_state: self.auth_state,
+            inbox: self.inbox,
+            outgoing: self.outgoing,
+            paused: true,
+            ..Connection::local(self.socket)
         }
     }
 }

@@ -36,6 +36,7 @@ pub(super) struct DeviceMetrics {
     discards_enabled: Gauge,
     calls: [MirroredCounter; 5],
     connections: Gauge,
+    pub(super) dedicated: Gauge,
     unauthenticated_peers: Gauge,
     requests: Gauge,
     queued: Gauge,
@@ -193,6 +194,7 @@ staged: MirroredCounter::new(counter!("cairn_node_staged_bytes_total", "device" 
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(MirroredCounter::new),
             connections: gauge("cairn_node_connections"),
+            dedicated: gauge("cairn_node_connections_dedicated"),
             unauthenticated_peers: gauge("cairn_node_connections_unauthenticated"),
             requests: gauge("cairn_node_requests_in_flight"),
             queued: gauge("cairn_node_requests_queued"),
@@ -201,8 +203,9 @@ staged: MirroredCounter::new(counter!("cairn_node_staged_bytes_total", "device" 
             receive_bytes: gauge("cairn_node_receive_buffer_bytes"),
             used: gauge("cairn_node_used_bytes"),
             capacity: gauge("cairn_node_capacity_bytes"),
-unused: gauge("cairn_node_unused_bytes"),
-            failed: gauge("cairn_node_device_failed"), revoked_keys: gauge("cairn_node_revoked_keys"),
+            unused: gauge("cairn_node_unused_bytes"),
+            failed: gauge("cairn_node_device_failed"),
+            revoked_keys: gauge("cairn_node_revoked_keys"),
             index_memory_limit: gauge("cairn_node_index_memory_limit_bytes"),
             index_hits: MirroredCounter::new(counter!("cairn_node_index_hits_total", "device" => device.clone())),
             index_misses: MirroredCounter::new(counter!("cairn_node_index_misses_total", "device" => device.clone())),
@@ -348,6 +351,7 @@ impl Drop for DeviceMetrics {
     fn drop(&mut self) {
         let now = [
             &self.connections,
+            &self.dedicated,
             &self.unauthenticated_peers,
             &self.requests,
             &self.queued,

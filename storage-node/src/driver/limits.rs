@@ -70,6 +70,19 @@ pub(super) const NEW_CHANNELS_MAX: usize = 1024;
 /// Number of request bytes that a device consumes from one client session before it returns them to the client as
 /// flow-control credit: a quarter of the session's window.
 pub(super) const CREDIT_BYTES_MIN: usize = CHANNEL_WINDOW_BYTES / 4;
+/// Number of reads and writes in one `SWEEP_INTERVAL` from which a session is worth a dedicated connection.
+pub(super) const BUSY_REQUESTS_MIN: usize = 32;
+/// Average bytes of a request and its response up to which a session is worth a dedicated connection.
+pub(super) const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
+/// Time without a further invitation for a session whose client has not accepted one.
+pub(super) const INVITATION_PAUSE: Duration = Duration::from_secs(60);
+/// Time after which a session is closed if its client's `Switch` has not followed the device's.
+pub(super) const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum window cost of the frames that a client sends between the device's `Switch` and its own, without their block
+/// data. It is several times the cost of all requests that a client may have in flight.
+pub(super) const SWITCH_BACKLOG_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of dedicated connections that wait for a device thread to check their tickets.
+pub(super) const UNCHECKED_TICKETS_MAX: usize = 64;
 /// Maximum number of threads that are opening connections to other devices at the same time.
 pub(super) const REACH_THREADS_MAX: usize = 64;
 /// Timeout for connecting to one address of another device.
@@ -123,6 +136,10 @@ pub struct DriverLimits {
     /// Limit on the unsent bytes of all connections together. Above it, every connection with more than
     /// `send_bytes_low` unsent is paused.
     pub send_bytes_total: usize,
+    /// Maximum number of dedicated connections, including open invitations. One peer key gets at most half.
+    pub dedicated_connections: usize,
+    /// Time for which a session that is no longer busy keeps its dedicated connection.
+    pub dedicated_idle_timeout: Duration,
     /// Capacity of the queue of messages from the control thread.
     pub control_messages: usize,
     /// Timeout for receiving a frame's header and control part, counted from its first byte.
@@ -164,6 +181,8 @@ impl Default for DriverLimits {
             send_bytes_high: 4 << 20,
             send_bytes_low: 1 << 20,
             send_bytes_total: 64 << 20,
+            dedicated_connections: 64,
+            dedicated_idle_timeout: Duration::from_secs(30),
             control_messages: 64,
             head_timeout: Duration::from_secs(5),
             frame_timeout: Duration::from_secs(30),

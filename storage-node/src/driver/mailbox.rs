@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_proto::frame::{ChannelId, EncodedFrame};
-use cairn_proto::message::Envelope;
+use cairn_proto::message::{Envelope, Ticket};
 use cairn_trust::pool::Charge;
 
+use super::connection::DetachedConnection;
 use super::listeners::AcceptedSocket;
 use crate::host::{ConnId, RemotePeer};
 use crate::store::CodecResult;
@@ -24,6 +25,8 @@ pub(super) enum DeviceMessage {
     /// authenticated peer, the peer's description for logs, and a reservation against the device's limit on newly
     /// opened channels.
     Opened(ReturnPath, Option<RemotePeer>, String, Charge),
+    /// A connection that has begun with this ticket, with its reservation against the device's limit on those.
+    Dedicated(Box<DetachedConnection>, Ticket, Charge),
     /// A request frame that a relay thread received from a client, with its reservation against the device's limit on
     /// queued request bytes.
     Frame(ConnId, Box<Envelope>, Charge),

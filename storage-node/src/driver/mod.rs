@@ -9,6 +9,7 @@ mod channels;
 mod codec;
 mod connection;
 mod control;
+mod dedicated;
 mod device;
 mod device_metrics;
 mod dial;

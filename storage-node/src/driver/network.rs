@@ -15,7 +15,7 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sendmsg, shutdown};
 
 use super::auth::{Auth, AuthState};
 use super::budget::Budget;
-use super::connection::{Connection, ParseOutcome, ReceiveTarget, TrustLevel};
+use super::connection::{Connection, DetachedConnection, ParseOutcome, ReceiveTarget, TrustLevel};
 use super::engine::Engine;
 use super::limits::{DriverLimits, LINGER, SENDS_PER_TURN_MAX};
 use super::listeners::AcceptedSocket;
@@ -104,6 +104,35 @@ impl Network {
         }
     }
 
+    /// Gives up a connection whose first frame `poll` has just returned, so that another thread can serve it. Returns
+    /// `None`, and keeps the connection, if an operation on it is in flight.
+    pub(super) fn detach(&mut self, conn: ConnId) -> Option<DetachedConnection> {
+        match self.connections.remove(&conn)?.detach() {
+            Ok(detached) => Some(detached),
+            Err(connection) => {
+                self.connections.insert(conn, *connection);
+                None
+            }
+        }
+    }
+
+    /// Takes over a connection from another thread. It can send at once, and receives after [`resume`](Self::resume).
+    pub(super) fn attach(&mut self, detached: DetachedConnection) -> ConnId {
+        let conn = next_conn_id();
+        self.connections.insert(conn, detached.attach(&self.budget));
+        self.dirty.insert(conn);
+        conn
+    }
+
+    /// Starts to receive on a paused connection.
+    pub(super) fn resume(&mut self, conn: ConnId) {
+        if let Some(connection) = self.connections.get_mut(&conn) {
+            connection.paused = false;
+            self.readable.push_back(conn);
+            self.dirty.insert(conn);
+        }
+    }
+
     /// Returns the next frame or event. Call until it returns `None`, then call [`serve_dirty`](Self::serve_dirty).
     #[inline]
     pub(super) fn poll(&mut self) -> Option<NetworkEvent> {
@@ -135,7 +164,8 @@ impl Network {
     /// Parses the connection's next frame, if it has been received completely.
     #[inline]
     fn parse(&mut self, conn: ConnId) -> Option<NetworkEvent> {
-        let connection = self.connections.get_mut(&conn).filter(|it| it.closing.is_none())?;
+        let connection = self.connections.get_mut(&conn);
+        let connection = connection.filter(|it| it.closing.is_none() && !it.paused)?;
         connection.starved = false;
         loop {
             match (
@@ -355,7 +385,7 @@ impl Network {
                     connection.shut = true;
                 }
                 Some(_) => {}
-                None if stopping => {}
+                None if stopping || connection.paused => {}
                 None => {
                     let waits = connection.congested || connection.starved || connection.inbox.has_records();
                     if connection.inbox.is_idle() && !waits {

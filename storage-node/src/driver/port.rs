@@ -17,7 +17,7 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use super::budget::Owner;
 use super::control::ControlQueue;
-use super::limits::{ACCEPT_PAUSE, DriverLimits, NEW_CHANNELS_MAX, RELAYS_MAX};
+use super::limits::{ACCEPT_PAUSE, DriverLimits, NEW_CHANNELS_MAX, RELAYS_MAX, UNCHECKED_TICKETS_MAX};
 use super::listeners::{AcceptedSocket, Listeners};
 use super::mailbox::{DeviceMessage, Mailbox, RelayMessage};
 use super::relay::RelayThread;
@@ -31,6 +31,8 @@ pub(super) struct DeviceEndpoint {
     pub(super) backlog: Pool<Owner>,
     /// Limits the number of newly opened channels (client sessions) that the device thread has not yet picked up.
     pub(super) new_channels: Pool<Owner>,
+    /// Limits the number of dedicated connections that the device thread has not yet picked up.
+    pub(super) unchecked_tickets: Pool<Owner>,
 }
 
 /// Registry of the devices reachable through a port.
@@ -133,6 +135,7 @@ impl Port {
             control,
             backlog: Pool::new(self.backlog_bytes),
             new_channels: Pool::new(NEW_CHANNELS_MAX),
+            unchecked_tickets: Pool::new(UNCHECKED_TICKETS_MAX),
         };
         self.devices.served().insert(device, Arc::new(entrance));
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use cairn_proto::frame::ChannelId;
 use cairn_proto::ids::Correlation;
 use cairn_proto::limits::{CHANNEL_WINDOW_BYTES, CHANNELS_MAX};
-use cairn_proto::message::{Credit, Empty, Envelope, Failed, FailureKind, Hello, Message, features};
+use cairn_proto::message::{Credit, Empty, Envelope, Failed, FailureKind, Hello, Message, Ticket, features};
 use cairn_proto::time::Time;
 use cairn_trust::Identity;
 use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
@@ -225,6 +225,7 @@ impl Relay {
         }
         let id = match (client.channels.get(&channel).copied(), &envelope.message) {
             (Some(id), Message::Close(_)) => return self.close_route(id),
+            (None, Message::Accept(ticket)) if !client.is_shared => return self.hand_over(conn, *ticket),
             (None, Message::Hello(hello)) => self.open(conn, channel, envelope.correlation, hello),
             (id, _) => id,
         };
@@ -314,6 +315,23 @@ impl Relay {
             },
         );
         Some(id)
+    }
+
+    /// Passes a dedicated connection to the thread of its device, which checks the ticket.
+    fn hand_over(&mut self, conn: ConnId, ticket: Ticket) {
+        let owner = self.clients[&conn].remote.map(|remote| remote.key);
+        let Some(device) = self.devices.find(ticket.device) else {
+            return self.refuse(conn, "refused");
+        };
+        let Some(charge) = device.unchecked_tickets.share(owner).try_charge(1) else {
+            return self.refuse(conn, "too-many");
+        };
+        let Some(connection) = self.network.detach(conn) else {
+            return self.refuse(conn, "refused");
+        };
+        let message = DeviceMessage::Dedicated(Box::new(connection), ticket, charge);
+        self.batch.push(&device.mailbox, message);
+        self.close(conn);
     }
 
     fn handle_mail(&mut self, mail: RelayMessage) {

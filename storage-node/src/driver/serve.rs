@@ -15,10 +15,11 @@ use cairn_proto::ids::DeviceId;
 use cairn_proto::message::{Envelope, FailureKind, Message};
 use cairn_proto::time::Time;
 use cairn_trust::Identity;
+use cairn_trust::pool::Pool;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
 
-use super::budget::Budget;
+use super::budget::{Budget, Owner};
 use super::channels::Channel;
 use super::codec::CodecWorkers;
 use super::connection::TrustLevel;
@@ -77,6 +78,10 @@ pub(super) struct DeviceLoop {
     /// forwards to it.
     pub(super) network: Network,
     pub(super) channels: BTreeMap<ConnId, Channel>,
+    /// The session in `channels` that each dedicated connection in `network` carries.
+    pub(super) dedicated: BTreeMap<ConnId, ConnId>,
+    /// Limits the number of dedicated connections and open invitations.
+    pub(super) dedicated_slots: Pool<Owner>,
     /// Total bytes of responses that were handed to the relay threads (which own the clients' sockets), and that they
     /// have not yet reported as consumed.
     pub(super) unsent: usize,
@@ -138,6 +143,8 @@ impl DeviceLoop {
                 Budget::new(limits.receive_bytes),
             ),
             channels: BTreeMap::new(),
+            dedicated: BTreeMap::new(),
+            dedicated_slots: Pool::new(limits.dedicated_connections),
             unsent: 0,
             codec: CodecWorkers::new(&mail.0),
             mail,
@@ -245,17 +252,24 @@ impl DeviceLoop {
                 NetworkEvent::Frame {
                     conn,
                     channel: ChannelId::FIRST,
+                    cost,
                     envelope,
-                    ..
-                } => self.handle_frame(conn, envelope),
+                } => match (self.dedicated.get(&conn), &envelope.message) {
+                    (Some(&session), _) => self.handle_session_frame(session, envelope, cost),
+                    (None, &Message::Accept(ticket)) if self.host.peer(conn).is_none() => self.accept_own(conn, ticket),
+                    (None, _) => self.handle_frame(conn, envelope),
+                },
                 NetworkEvent::Frame { conn, .. } => {
                     let error = DecodeError::Invalid("channel (this connection is not multiplexed)");
                     self.handle_bad_frame(conn, FrameError::Header(error));
                 }
                 NetworkEvent::Event(HostEvent::BadFrame { conn, error }) => self.handle_bad_frame(conn, error),
                 NetworkEvent::Event(HostEvent::PeerFrame { peer, envelope }) => self.handle_peer_frame(peer, envelope),
+                NetworkEvent::Event(HostEvent::Disconnected { conn }) if self.dedicated.contains_key(&conn) => {
+                    self.abort_channel(self.session_of(conn));
+                }
                 NetworkEvent::Event(event) => self.host.handle(self.now, event),
-                NetworkEvent::Uncongested(conn) => self.host.set_congested(conn, false),
+                NetworkEvent::Uncongested(conn) => self.clear_congestion(self.session_of(conn)),
                 NetworkEvent::MemoryAvailable(conn) => self.dispatch_frames(conn),
             }
         }
@@ -276,6 +290,7 @@ impl DeviceLoop {
     }
 
     fn handle_bad_frame(&mut self, conn: ConnId, error: FrameError) {
+        let conn = self.session_of(conn);
         self.host.handle(self.now, HostEvent::BadFrame { conn, error });
         // Close the connection before parsing continues: nothing after a bad frame can be trusted.
         self.execute_actions();
@@ -374,6 +389,7 @@ impl DeviceLoop {
             .publish_roots(|roots| self.host.handle(self.now, HostEvent::Roots(roots)));
         self.network.sweep();
         self.sweep_channels();
+        self.sweep_dedicated();
         if let Some(revoked) = self.network.auth.newly_revoked() {
             self.host.handle(self.now, HostEvent::Revoked(revoked));
         }
@@ -411,7 +427,7 @@ impl DeviceLoop {
         self.logged_responses.allows(self.now, &address, LOGGED_RESPONSES_MAX)
     }
 
-    fn send(&mut self, conn: ConnId, envelope: Envelope) {
+    pub(super) fn send(&mut self, conn: ConnId, envelope: Envelope) {
         self.metrics.sent(&envelope);
         match &envelope.message {
             Message::Durable(done) => self.busy_poll.record_write(self.now, done.device_time()),

@@ -1,4 +1,5 @@
-//! An export has one connection to a node, however many devices the node has.
+//! An export has one connection to a node, however many devices the node has, and another to each device that it keeps
+//! busy with small requests.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -12,10 +13,12 @@ use cairn_testkit::wait::wait_until;
 
 use crate::power::can_mount;
 use crate::reload::{TAKEN, edit, hang_up};
-use crate::support::cluster::{WHOLE_BOUND, json, metric};
+use crate::support::cluster::{WHOLE_BOUND, json, log_of, metric};
 use crate::support::{cairn, cluster_dir};
 
 const MIB: u32 = 1 << 20;
+/// The number and the size of requests that make a session busy.
+const SMALL_REQUESTS: (u32, u32) = (64, 4096);
 
 /// One node with this I/O engine, whose first device has the volume `first`.
 fn start(io_engine: &str) -> Dev {
@@ -88,6 +91,57 @@ fn four_devices_share_one_connection_that_survives_removal_of_three() {
     assert_eq!(handshakes(&dev), before + 1.0);
 }
 
+/// Writes and checks the first `count` blocks of `bytes` each, many at a time, until the node has `wanted` dedicated
+/// connections.
+fn load_until_dedicated(dev: &Dev, guest: &mut Connection, (count, bytes): (u32, u32), wanted: u32) {
+    let mut fill = 0u8;
+    let has_moved = || {
+        for _ in 0..4 {
+            fill = fill.wrapping_add(1);
+            let data = vec![fill; bytes as usize];
+            let offsets = (0..count).map(|index| u64::from(index * bytes));
+            for offset in offsets.clone() {
+                guest
+                    .submit(Command::Write { fua: false }, offset, bytes, &data)
+                    .unwrap();
+            }
+            assert!((0..count).all(|_| guest.poll(WHOLE_BOUND).unwrap().unwrap().error == 0));
+            assert!(offsets.into_iter().all(|offset| guest.read(offset, bytes) == data));
+        }
+        metric(dev, "node-1", "cairn_node_connections_dedicated") == f64::from(wanted)
+    };
+    assert!(wait_until(WHOLE_BOUND, has_moved));
+}
+
+#[test]
+fn busy_sessions_move_to_dedicated_connections_and_back_without_reconnecting() {
+    let mut dev = start("auto");
+    set_devices(&dev, &[dev.path().join("node-1/b")]);
+    let [_first, mut all] = guests(&dev, "2");
+    let sessions = |dev: &Dev| log_of(dev, "node-1").matches("peer connected").count();
+    let sessions_before = sessions(&dev);
+    load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 3));
+    load_until_dedicated(&dev, &mut all, (8, MIB), 0);
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 1));
+    load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
+    assert_eq!(sessions(&dev), sessions_before);
+
+    let line = dev.kill("node-1");
+    dev.restart("node-1", &line);
+    load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 3));
+}
+
+#[test]
+fn session_on_a_relay_gets_a_dedicated_connection_after_the_other_devices_are_removed() {
+    let dev = start("auto");
+    set_devices(&dev, &[dev.path().join("node-1/b")]);
+    let [mut first, _all] = guests(&dev, "2");
+    set_devices(&dev, &[]);
+    load_until_dedicated(&dev, &mut first, SMALL_REQUESTS, 1);
+}
+
 #[test]
 fn with_io_uring_hung_device_does_not_block_another_on_the_same_connection() {
     serve_beside_a_hanging_disk("io_uring");
@@ -131,10 +185,11 @@ fn serve_beside_a_hanging_disk(io_engine: &str) {
 }
 
 #[test]
-fn a_shared_connection_does_not_block_a_root_rotation() {
+fn shared_and_dedicated_connections_do_not_block_a_root_rotation() {
     let dev = start("auto");
     set_devices(&dev, &[dev.path().join("node-1/b")]);
     let mut guests = guests(&dev, "2");
+    load_until_dedicated(&dev, &mut guests[1], SMALL_REQUESTS, 2);
     crate::root::replace_root(&dev);
     for guest in &mut guests {
         write_and_read(guest, 2);

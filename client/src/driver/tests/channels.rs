@@ -6,7 +6,7 @@ use cairn_proto::message::Credit;
 use super::*;
 
 /// Each session is with another device.
-fn connect(world: &Rig, conn: u64, node: &TcpListener) {
+pub(super) fn connect(world: &Rig, conn: u64, node: &TcpListener) {
     let mut action = connect_action(conn, &[node.local_addr().unwrap().to_string()]);
     if let Action::Connect { device, .. } = &mut action {
         device.uuid.0[0] = conn as u8;
@@ -14,13 +14,13 @@ fn connect(world: &Rig, conn: u64, node: &TcpListener) {
     world.act(action);
 }
 
-fn send(world: &Rig, conn: u64, number: u64, message: Message) {
+pub(super) fn send(world: &Rig, conn: u64, number: u64, message: Message) {
     let to = vec![ConnId(conn)].into();
     let envelope = Envelope::new(Correlation(number), message);
     world.act(Action::Send { to, envelope });
 }
 
-fn say(stream: &mut impl Write, channel: u32, message: Message) {
+pub(super) fn say(stream: &mut impl Write, channel: u32, message: Message) {
     let frame = Envelope::new(Correlation(0), message)
         .encode()
         .on_channel(ChannelId(channel));

@@ -3,6 +3,7 @@
 mod absent;
 mod auth;
 mod channels;
+mod dedicated;
 mod failed;
 mod fetch;
 mod operators;

@@ -61,14 +61,18 @@ impl World {
     }
 
     /// Whether `wait` is for lost commits, so that only an operator can end it, and each device that it waits for is
-    /// gone or may have lost commits itself.
+    /// gone, may have lost commits itself, or is still receiving its copy and so can't take over.
     fn is_futile(&self, wait: &WaitEnd) -> bool {
         let is_gone_or_faulty = |device: &DeviceId| {
             let is_faulty = |node: u8| self.disks[usize::from(node)].may_have_lost_commits;
             let node = self.setup.node_of(device);
             node.is_none_or(|node| self.losses.gone.contains(&node) || is_faulty(node))
         };
-        wait.subject.kind == WaitKind::LostCommits && wait.subject.awaited.iter().all(is_gone_or_faulty)
+        let group = self.newest_state().and_then(|state| state.groups().get(&wait.group));
+        let group = group.filter(|it| matches!(&it.in_sync[..], [only] if is_gone_or_faulty(only)));
+        let is_joining = |device| group.is_some_and(|it| it.joining.contains(device));
+        let mut awaited = wait.subject.awaited.iter();
+        wait.subject.kind == WaitKind::LostCommits && awaited.all(|it| is_gone_or_faulty(it) || is_joining(it))
     }
 
     /// Whether the leader has logged an event about `volume` that `is_wanted` accepts.
@@ -80,5 +84,42 @@ impl World {
     /// Whether a wait of `volume` for a missing device has timed out.
     pub(super) fn has_wait_timed_out(&self, volume: VolumeId) -> bool {
         self.has_event(volume, |it| matches!(it, EventDetails::WaitTimedOut { .. }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::planted::Planted;
+
+    use super::*;
+    use crate::sim::late_replica::tests::written_cluster;
+    use crate::sim::operations::id_of;
+
+    #[test]
+    fn operator_ends_the_wait_for_the_destination_of_an_only_replica_that_has_lost_commits() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster(1, Planted::Nothing)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let [member] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+        let image = world.disks[usize::from(member)].device.clone();
+        // Reads attach the volume, so the disk later loses commits, but no write of a guest.
+        world.read_everything()?;
+        world.end_sessions()?;
+        world.pass(Duration::from_secs(10))?;
+
+        world.drain(id_of(world.newest_state().unwrap(), member).unwrap(), true)?;
+        let is_moving = |world: &mut World| !world.newest_groups().unwrap()[&group].joining.is_empty();
+        assert!(world.run_until(Duration::from_secs(120), is_moving)?);
+        world.kill(Process::Node(member), true);
+        let now = world.now();
+        world.disks[usize::from(member)].revert(now, image);
+        world.start(Process::Node(member))?;
+
+        world.read_everything()?;
+        assert!(world.has_event(group.volume, |it| matches!(it, EventDetails::LossAccepted { .. })));
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        Ok(())
     }
 }

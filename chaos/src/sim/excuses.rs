@@ -88,7 +88,7 @@ excuses! {
     OPERATOR_NEEDED = Excuse {
         name: "operator-needed",
         what: "a wait that only `--accept-loss` ends, in a seed in which a disk may have lost commits. No stale read",
-        when: "once each awaited device is gone, or is that disk",
+        when: "once each awaited device is gone, is that disk, or is still receiving its copy of the only replica",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
             quote: "only with `cairn volume adopt VOLUME --accept-loss`",

@@ -20,7 +20,7 @@ pub(super) const DRAINING_MAX: usize = 2;
 const UNDRAIN_AFTER: Duration = Duration::from_secs(12);
 
 /// Returns the id that the metadata servers have given to `node`.
-fn id_of(state: &State, node: u8) -> Option<NodeId> {
+pub(super) fn id_of(state: &State, node: u8) -> Option<NodeId> {
     let name = Process::Node(node).to_string();
     let mut nodes = state.nodes().iter();
     nodes.find(|(_, known)| known.name == name).map(|(id, _)| *id)

@@ -7,6 +7,9 @@
 //! - No new fault hits the disk once a volume may have a single replica. Earlier damage stays.
 //! - If the device has lost commits and nobody could detect that, an empty device replaces it before its node starts.
 //!
+//! One combination can still destroy a last copy: a recovery of the metadata accepts a loss, and leaves a group with
+//! only this disk. Guests may then get errors for exactly those blocks.
+//!
 //! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
 //! is the only spare for a group without a quorum. If the disk's damaged index or its replacement blocks a group, and
 //! each spare is draining, the operator cancels the drains. If there is no spare at all, or an unreadable part of its
@@ -37,7 +40,7 @@ use super::process::Process;
 use super::swarm::{Feature, Scenario};
 use super::world::{SessionPhase, World};
 use crate::checker::history::Violation;
-use crate::checker::pattern::{SECTORS_PER_BLOCK, content_of};
+use crate::checker::pattern::{Content, SECTORS_PER_BLOCK, content_of};
 
 /// Interval at which the operator looks at the faulty disk.
 const TEND_INTERVAL: Duration = Duration::from_secs(2);
@@ -84,6 +87,8 @@ pub(super) struct BadDisk {
     /// Whether the disk stays in use even if it has lost commits undetectably. `disk_faults` sets this, and judges the
     /// outcome itself.
     pub(super) keeps_unnoticed_losses: bool,
+    /// The contents that were corrupted on this disk when no other device of their group had a copy.
+    pub(super) last_copies: Vec<Content>,
 }
 
 impl BadDisk {
@@ -96,6 +101,7 @@ impl BadDisk {
             reverted_after_losses: None,
             quiet_until: Time::ZERO,
             keeps_unnoticed_losses: false,
+            last_copies: Vec::new(),
         }
     }
 }
@@ -165,6 +171,7 @@ impl World {
             _ => false,
         };
         self.count_failing_look();
+        self.record_last_copies();
         if (has_failed && self.may_be_unusable(node))
             || self.is_bad_disk_useless()
             || self.is_bad_disk_needed_as_spare()
@@ -559,6 +566,7 @@ impl World {
             FaultKind::StaleSector => disk.revert_sector(at, rng.index(SECTORS_PER_BLOCK) * SECTOR_BYTES),
             _ => disk.flip_bit(at, rng.index(BLOCK_BYTES * 8)),
         }
+        self.record_last_copies();
         let owner = if hits_store { "the store" } else { "a guest" };
         self.note(format_args!(
             "node-{node}: {} with {at}, a block of {owner}",

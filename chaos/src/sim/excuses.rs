@@ -85,6 +85,15 @@ excuses! {
             quote: "or is removed or declared lost. The reads then fail",
         },
     };
+    LAST_COPY_DAMAGED = Excuse {
+        name: "last-copy-damaged",
+        what: "an I/O error for a block that is corrupted on the only replica that an accepted loss has left",
+        when: "if no device of the group had an intact copy then, until it is overwritten. In snapshots it lasts",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "While any device has an intact copy of an acknowledged write",
+        },
+    };
     OPERATOR_NEEDED = Excuse {
         name: "operator-needed",
         what: "a wait that only `--accept-loss` ends, in a seed in which a disk may have lost commits. No stale read",

@@ -6,7 +6,7 @@ use std::ops::Range;
 use cairn_proto::ids::{ChunkIndex, GroupId, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
-use super::excuses::{ONLY_REPLICA_DAMAGED, OPEN_WRITE_DAMAGED};
+use super::excuses::{LAST_COPY_DAMAGED, ONLY_REPLICA_DAMAGED, OPEN_WRITE_DAMAGED};
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::{End, Op, OpKind, OpNumber};
@@ -52,6 +52,9 @@ impl World {
             (self.options.rot && !self.options.has_bad_disk() && is_open) || self.has_unreadable_open_write(number);
         self.excused
             .by(ONLY_REPLICA_DAMAGED, self.has_one_bad_copy(op.volume, &blocks))
+            || self
+                .excused
+                .by(LAST_COPY_DAMAGED, self.has_lost_last_copy(op.volume, &blocks))
             || (is_open && self.may_lose_open_write(op.volume))
             || (self.history.was_restored(op.volume) && self.may_inherit_damage(op.volume, &blocks))
     }
@@ -84,6 +87,37 @@ impl World {
         self.excused.by(ONLY_REPLICA_DAMAGED, has_one_bad_copy) || self.has_harmed_only_copy(volume, blocks)
     }
 
+    /// Records the corrupted contents that have no copy left, because an accepted loss has reduced their group to the
+    /// faulty disk. It is too late for that when a guest reads them: the group may have been rebuilt by then.
+    pub(super) fn record_last_copies(&mut self) {
+        let Some(state) = self.newest_state() else { return };
+        let faulty = self.setup.device(self.victim());
+        let mut groups = state.groups().iter();
+        if !groups.any(|(_, group)| group.origin.loss_accepted) {
+            return;
+        }
+        let is_last_copy = |content: &&Content| {
+            let id = self.group_at(self.index_of(content.volume), content.block);
+            state.groups().get(&id).is_some_and(|group| {
+                // The faulty disk counts too, because its copy may have been repaired.
+                let mut nodes = group.listed_devices().filter_map(|it| self.setup.node_of(it));
+                group.origin.loss_accepted
+                    && group.in_sync == [faulty]
+                    && !self.bad_disk.last_copies.contains(content)
+                    && !nodes.any(|node| self.has_copy(node, id, content))
+            })
+        };
+        let harmed = self.disks[usize::from(self.victim())].harmed.iter();
+        let found = Vec::from_iter(harmed.filter(is_last_copy).cloned());
+        self.bad_disk.last_copies.extend(found);
+    }
+
+    /// Whether the newest content of one of these blocks may be a last copy that was corrupted.
+    fn has_lost_last_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
+        let mut corrupted = self.newest_corrupted(volume, blocks.clone());
+        corrupted.any(|content| self.bad_disk.last_copies.contains(content))
+    }
+
     /// Whether a block of `volume` may be lost if an unacknowledged write to it is damaged. That is allowed if the
     /// volume may run on one replica, or if a wait for a device has timed out. Otherwise the holder must write the
     /// earlier content back, or wait for the missing member (rule FD6).
@@ -94,10 +128,15 @@ impl World {
     }
 
     /// Whether the faulty disk has damaged a write to these blocks of which it may have had the only copy, because the
-    /// write was never acknowledged or the volume may run on one replica. The other members then mark the block as lost
-    /// (rule 37), and a snapshot keeps that mark.
+    /// write was never acknowledged, the volume may run on one replica, or an accepted loss had left only this disk.
+    /// The other members then mark the block as lost (rule 37), and a snapshot keeps that mark.
     pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
+        let mut last_copies = self.bad_disk.last_copies.iter();
+        let was_last_copy = last_copies.any(|it| line.contains(&it.volume) && blocks.contains(&it.block));
+        if self.excused.by(LAST_COPY_DAMAGED, was_last_copy) {
+            return true;
+        }
         let record = &self.volumes[self.index_of(volume)].created.volume;
         let may_be_only_copy = |writer: OpNumber| {
             record.allow_single_replica || !matches!(self.history.op(writer).ended, Some((.., End::Done(_))))

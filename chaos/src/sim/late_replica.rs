@@ -35,20 +35,27 @@ impl World {
     /// Whether an in-sync member with a sound disk has `content`, and has been running for `REINSTATE_BOUND`.
     fn is_on_steady_member(&self, content: &Content) -> bool {
         let group = self.group_at(self.index_of(content.volume), content.block);
-        let blocks_per_chunk = u64::from(BLOCKS_PER_CHUNK);
-        let chunk = ChunkIndex((content.block / blocks_per_chunk) as u32);
-        let range = BlockRange::new(chunk, (content.block % blocks_per_chunk) as u32, 1).expect("one block of a chunk");
         let is_steady = |node: &u8| {
             let slot = &self.slots[&Process::Node(*node)];
             *node != self.victim() && slot.actor.is_some() && slot.started_at + REINSTATE_BOUND <= self.now()
         };
-        let stored = |node: u8| {
+        let members = self.in_sync_nodes(group).into_iter().flatten();
+        members
+            .filter(is_steady)
+            .any(|node| self.has_copy(node, group, content))
+    }
+
+    /// Whether the replica of `group` on `node` has an intact copy of `content`.
+    pub(super) fn has_copy(&self, node: u8, group: GroupId, content: &Content) -> bool {
+        let blocks_per_chunk = u64::from(BLOCKS_PER_CHUNK);
+        let chunk = ChunkIndex((content.block / blocks_per_chunk) as u32);
+        let range = BlockRange::new(chunk, (content.block % blocks_per_chunk) as u32, 1).expect("one block of a chunk");
+        let stored = || {
             let mut opened = self.setup.inspect(node, &self.disks[usize::from(node)]).ok()?;
             let (_, bytes) = opened.block(group, range).ok()?;
             content_of(bytes[..].try_into().ok()?)
         };
-        let members = self.in_sync_nodes(group).into_iter().flatten();
-        members.filter(is_steady).filter_map(stored).any(|it| it == *content)
+        stored().is_some_and(|it| it == *content)
     }
 
     /// Like [`awaits_late_replica`](Self::awaits_late_replica), for `blocks` of a snapshot of `volume`. A snapshot may

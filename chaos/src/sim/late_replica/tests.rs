@@ -48,7 +48,7 @@ fn written_cluster_with(replicas: u8, planted: Planted, adjust: impl Fn(&mut Opt
 }
 
 /// Flips a bit in each block of `group` on the device of `node`.
-fn corrupt(world: &mut World, node: u8, group: GroupId) {
+pub(in crate::sim) fn corrupt(world: &mut World, node: u8, group: GroupId) {
     let node = usize::from(node);
     for at in (0..world.disks[node].device.geometry().blocks).map(DeviceBlock) {
         let content = content_of(world.disks[node].device.peek(at));

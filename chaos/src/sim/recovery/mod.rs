@@ -685,3 +685,6 @@ impl World {
         *self.faulting.counts.entry(name).or_default() += 1;
     }
 }
+
+#[cfg(test)]
+mod last_copy_tests;

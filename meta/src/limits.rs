@@ -521,6 +521,7 @@ pub const DENIAL_OVERDUE_MS: u64 = 10_000;
 /// Maximum number of volumes in each list of the command that advances denials.
 pub const DENIALS_PER_COMMAND_MAX: usize = 256;
 /// Maximum number of denials of one volume that an export is told at a time, so that the response fits into a message.
+/// Denials of hosts that are connected to the export come on top.
 pub const DENIALS_PER_UPDATE_MAX: usize = 32;
 
 /// Maximum number of concurrent requests for the diagnostics of a process (for support bundles).

@@ -185,9 +185,9 @@ impl Portal {
     /// events reach the gate through a host's controller.
     pub(crate) fn events_of(&self, update: &TargetUpdate) -> Vec<PathEvent> {
         let denied = update.denied.iter().filter(|_| !self.controllers.is_empty());
+        let denied = Vec::from_iter(denied.map(|name| parse_name(name)));
         let is_in_doubt = !update.is_holder && self.controllers.values().any(|it| it.is_preferred);
-        denied
-            .map(|name| PathEvent::Denied(parse_name(name)))
+        PathEvent::of_denials(&denied)
             .chain(is_in_doubt.then_some(PathEvent::HolderInDoubt))
             .collect()
     }

@@ -138,7 +138,7 @@ impl ClientCore {
             return;
         }
         let denied = match event {
-            GuestEvent::Path(PathEvent::Denied(name)) => Some(name),
+            GuestEvent::Path(PathEvent::ConfirmationAwaited(name)) => Some(name),
             _ => None,
         };
         entry.gate.handle(self.now, event);

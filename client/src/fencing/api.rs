@@ -51,11 +51,25 @@ pub enum PathNotice {
 pub enum PathEvent {
     /// The host of this session has responded to a challenge.
     Responded(SessionId, Challenge),
-    /// The metadata servers have removed this host from the volume's list. Repeat the event until they have recorded
-    /// that its writes have ended.
+    /// The metadata servers have removed this host from the volume's list, so its paths are to be closed.
     Denied(GuestName),
+    /// The metadata servers wait for the confirmation that the writes of this denied host have ended. Repeat the event
+    /// until they have recorded that.
+    ConfirmationAwaited(GuestName),
     /// The metadata servers have indicated that another export holds the volume. The information may be outdated.
     HolderInDoubt,
+}
+
+impl PathEvent {
+    /// Returns the events for the `denied` hosts in one response of the metadata servers.
+    ///
+    /// All paths are closed before any denial is confirmed. After a metadata recovery a host may be connected under a
+    /// lost name, and nobody knows which of the denied names is the same host (rule NV2).
+    pub fn of_denials(denied: &[GuestName]) -> impl Iterator<Item = PathEvent> {
+        let names = denied.iter().copied();
+        let confirmations = names.clone().map(PathEvent::ConfirmationAwaited);
+        names.map(PathEvent::Denied).chain(confirmations)
+    }
 }
 
 /// The policy by which a host block device obtains its disk.
@@ -250,4 +264,18 @@ pub enum Effect<T> {
     Fence,
     /// Pass this action on to the driver.
     Driver(GuestAction),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_of_all_denied_names_are_closed_before_any_denial_is_confirmed() {
+        use PathEvent::{ConfirmationAwaited, Denied};
+        let [restored, lost] = [1, 2].map(|byte| GuestName([byte; 16]));
+        let events = Vec::from_iter(PathEvent::of_denials(&[restored, lost]));
+        let confirmations = [ConfirmationAwaited(restored), ConfirmationAwaited(lost)];
+        assert_eq!(events, [[Denied(restored), Denied(lost)], confirmations].concat());
+    }
 }

@@ -60,12 +60,13 @@ impl<T> Gate<T> {
                 self.restage(|_, session| session.is_path_of(name).then_some(Stage::Closed));
             }
             PathEvent::HolderInDoubt if self.link == AttachState::Attached => self.queue_drained(GuestName::NONE),
-            PathEvent::HolderInDoubt => {}
+            PathEvent::HolderInDoubt | PathEvent::ConfirmationAwaited(_) => {}
         }
     }
 
     /// Tells the metadata servers that the host `name` can't write any more, unless writes of closed paths are still in
-    /// flight. Call it after [`PathEvent::Denied`], and only if the attachment has fenced all former holders.
+    /// flight. Call it for [`PathEvent::ConfirmationAwaited`], and only if the attachment has fenced all former
+    /// holders.
     pub fn confirm_denial(&mut self, name: GuestName) {
         let is_drained = self.orphans == 0 || self.planted.is(Planted::DenialUndrained);
         if is_drained && self.link == AttachState::Attached {

@@ -282,7 +282,7 @@ impl World {
         for event in self.exports[export].portal.events_of(&update) {
             self.note(format_args!("export {export} learns {event:?}"));
             self.exports[export].gate.handle(self.meta.now, GuestEvent::Path(event));
-            if let PathEvent::Denied(name) = event {
+            if let PathEvent::ConfirmationAwaited(name) = event {
                 self.confirm_denial(export, name);
             }
         }

@@ -156,9 +156,7 @@ impl VolumeController {
     }
 
     fn apply_update(&mut self, cx: &mut Context<'_>, update: &VolumeUpdate) -> Result<(), EndReason> {
-        for name in &update.denied {
-            cx.report_path_event(PathEvent::Denied(*name));
-        }
+        PathEvent::of_denials(&update.denied).for_each(|event| cx.report_path_event(event));
         // A host that was denied can't be served any more. So an unlisted host that is still served was only lost with
         // the metadata, and keeps its disk.
         if !self.controller.is_active() && update.unlisted.contains(&self.guest.name) {

@@ -163,14 +163,21 @@ impl ClusterView<'_> {
                 .and_then(|it| it.initiator(name))
                 .is_some_and(|it| is_path || it.denial.is_some())
         };
-        let denied = target.into_iter().flat_map(Target::denied).take(DENIALS_PER_UPDATE_MAX);
-        // A stray that was reported too late for `deny` may be the denied host. Strays come first, so that the export
-        // closes their paths before it confirms a denial. A denial from a backup promises nothing about them.
+        // The export closes the paths of all these names before it confirms a denial. So they must include each name
+        // under which the denied host may be connected: a stray that was reported too late for `deny`, and one that
+        // another command has denied. A denial from a backup promises nothing about strays.
         let has_new_denial = target.is_some_and(|target| target.denied().any(|it| !it.is_unconfirmed));
         let strays = report
             .connected_to(id)
             .filter(|name| has_new_denial && self.state.is_stray(id, *name));
-        let denied = strays.chain(denied.map(|it| it.name));
+        let listed = target
+            .into_iter()
+            .flat_map(Target::denied)
+            .map(|it| it.name)
+            .enumerate();
+        let listed =
+            listed.filter(|(index, name)| *index < DENIALS_PER_UPDATE_MAX || report.connected.contains(&(id, *name)));
+        let denied = strays.chain(listed.map(|(_, name)| name));
         let is_unrecovered = || !self.state.volumes().contains_key(&id) && !self.state.is_deleted(id);
         TargetUpdate {
             volume_id: id.0,

@@ -389,6 +389,24 @@ fn denial_after_recovery_covers_strays_that_are_reported_later() {
     }
 }
 
+#[test]
+fn denied_stray_is_reported_to_its_export_however_many_other_denials_are_pending() {
+    let mut rig = Rig::with_portals(true);
+    for host in 0..=crate::limits::DENIALS_PER_UPDATE_MAX {
+        rig.allow(&format!("nqn.{host}"));
+    }
+    let backup = rig.state().clone();
+    let stray = rig.allow("nqn.a");
+    rig.serve_path(1, stray);
+    rig.recover_while_serving(backup, &[]);
+    rig.report_initiators(1, &[stray]);
+    rig.apply(DenyInitiator::new(by_name("v"), None));
+    assert!(is_listed(&rig, stray));
+    let denied = rig.report_initiators(1, &[stray]).denied;
+    assert_eq!(denied.len(), crate::limits::DENIALS_PER_UPDATE_MAX + 1);
+    assert!(denied.contains(&stray.to_string()));
+}
+
 /// Checks that the only denial from after the recovery is for `nqn`, closes `stray`, and ends with its confirmation.
 #[track_caller]
 fn confirm_placeholder(rig: &mut Rig, nqn: &str, stray: GuestName) {

@@ -235,7 +235,8 @@ impl World {
         self.groups_held_up_by_bad_disk().iter().any(is_stuck) && self.is_bad_disk_dispensable(state)
     }
 
-    /// Returns the groups whose holder reports that the faulty disk keeps rejecting its requests.
+    /// Returns the groups whose holder, a guest's client or a repair worker, reports that the faulty disk keeps
+    /// rejecting its requests.
     fn groups_held_up_by_bad_disk(&self) -> Vec<(VolumeId, GroupStatus)> {
         let device = self.setup.device(self.victim());
         let is_held_up = |group: &GroupStatus| group.members.iter().any(|it| it.device == device && it.refuses);
@@ -243,6 +244,14 @@ impl World {
         for session in self.sessions.iter().filter(|it| it.phase != SessionPhase::Over) {
             if let Some(status) = self.client(session.client).and_then(|it| it.status(session.handle)) {
                 let id = self.volumes[session.volume].created.id;
+                held_up.extend(status.groups.into_iter().filter(is_held_up).map(|group| (id, group)));
+            }
+        }
+        for slot in self.slots.values() {
+            let Some(Actor::RepairWorker(worker)) = &slot.actor else {
+                continue;
+            };
+            for (id, status) in worker.statuses() {
                 held_up.extend(status.groups.into_iter().filter(is_held_up).map(|group| (id, group)));
             }
         }

@@ -588,17 +588,7 @@ mod tests {
         world.fill(full, true);
         world.pass(REPORT_INTERVAL)?;
 
-        world.kill(Process::Node(damaged), true);
-        let first_block = BlockRange::new(ChunkIndex(0), 0, 1).unwrap();
-        let is_its_index = |at: &DeviceBlock| {
-            let mut image = world.disks[usize::from(damaged)].device.clone();
-            image.flip_bit(*at, 8 * 40);
-            let opened = world.setup.inspect_device(damaged, image);
-            opened.is_ok_and(|mut it| it.is_index_damaged(group, first_block))
-        };
-        let page = world.places_of(damaged, Target::Index).into_iter().find(is_its_index);
-        world.disks[usize::from(damaged)].flip_bit(page.expect("an index page has the block"), 8 * 40);
-        world.start(Process::Node(damaged))?;
+        damage_index(&mut world, damaged)?;
         // With two replicas the holder can't eject one, so this overwrite waits until a spare has a copy.
         world.write_block(session, 0)?;
 
@@ -606,6 +596,46 @@ mod tests {
         assert!(members.len() == 2 && !members.contains(&damaged), "{members:?}");
         assert_eq!(world.setup.full_nodes(), [full]);
         assert!(world.errors.is_empty(), "{:?}", world.errors);
+        Ok(())
+    }
+
+    /// Restarts `node` with a damaged index of the volume's first block.
+    fn damage_index(world: &mut World, node: u8) -> Result<(), Violation> {
+        world.kill(Process::Node(node), true);
+        let group = world.group_at(0, 0);
+        let first_block = BlockRange::new(ChunkIndex(0), 0, 1).unwrap();
+        let is_its_index = |at: &DeviceBlock| {
+            let mut image = world.disks[usize::from(node)].device.clone();
+            image.flip_bit(*at, 8 * 40);
+            let opened = world.setup.inspect_device(node, image);
+            opened.is_ok_and(|mut it| it.is_index_damaged(group, first_block))
+        };
+        let page = world.places_of(node, Target::Index).into_iter().find(is_its_index);
+        world.disks[usize::from(node)].flip_bit(page.expect("an index page has the block"), 8 * 40);
+        world.start(Process::Node(node))
+    }
+
+    #[test]
+    fn abandoned_volume_without_a_spare_is_settled_after_the_disk_with_its_damaged_index_is_replaced()
+    -> Result<(), Violation> {
+        let mut options = cluster_options(Planted::Nothing);
+        (options.ending, options.volumes[0].write_quorum) = (Ending::Abandoned, 3);
+        let mut world = World::new(options, Trace::new(Keep::Hash));
+        world.set_up()?;
+        let session = world.open_and_await()?;
+        (0..EARLIER_WRITES).try_for_each(|write| world.write_block(session, write % BLOCKS))?;
+        world.heal()?;
+        world.pass(REPORT_INTERVAL)?;
+        let faulty = world.victim();
+        damage_index(&mut world, faulty)?;
+        // The store finds the damage with this write, which then waits for a spare.
+        world.submit(session, Plan::write(0, 1))?;
+        world.collect_network();
+        world.pass(Duration::from_secs(10))?;
+        world.end_sessions()?;
+        world.begin_bad_disk();
+        world.reach(crate::sim::ending::Goal::Settled)?;
+        assert!(world.setup.has_renewed());
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_api::internal::RepairTask;
-use cairn_client::core::api::VolumeHandle;
+use cairn_client::core::api::{VolumeHandle, VolumeStatus};
 use cairn_client::repair_worker::Task;
 use cairn_client::repair_worker::plan::Plan;
 use cairn_proto::ids::{Generation, NodeId, VolumeId};
@@ -55,6 +55,12 @@ impl RepairWorkerActor {
             next_handle: 0,
             ask_at: None,
         }
+    }
+
+    /// Returns the core's status of each volume under repair.
+    pub fn statuses(&self) -> impl Iterator<Item = (VolumeId, VolumeStatus)> {
+        let working = self.working.iter();
+        working.filter_map(|(handle, (id, _))| Some((*id, self.client.status(*handle)?)))
     }
 
     pub(super) fn start(&mut self, ctx: &mut Ctx<'_>) {

@@ -1,7 +1,7 @@
 //! The input events and output effects of a [`Gate`](super::Gate), which decides which guest may use a volume.
 
 use cairn_proto::guests::{Claim, ClaimTerms, Guest, Ruling};
-use cairn_proto::ids::{Generation, GuestName, GuestTurn, RingPosition};
+use cairn_proto::ids::{ClusterIncarnation, Generation, GuestName, GuestTurn, RingPosition};
 
 use crate::core::api::MetaError;
 use crate::volume::api::{VolumeError, VolumeOp};
@@ -70,6 +70,12 @@ impl PathEvent {
         let confirmations = names.clone().map(PathEvent::ConfirmationAwaited);
         names.map(PathEvent::Denied).chain(confirmations)
     }
+}
+
+/// Returns whether a recovery of the metadata may lie between two turns of a volume. A recovery raises the turn by
+/// thousands, and anything else by one.
+pub fn may_span_recovery(earlier: GuestTurn, later: GuestTurn) -> bool {
+    earlier.0.abs_diff(later.0) >= GuestTurn::after_recovery(ClusterIncarnation(1)).0
 }
 
 /// The policy by which a host block device obtains its disk.
@@ -277,5 +283,15 @@ mod tests {
         let events = Vec::from_iter(PathEvent::of_denials(&[restored, lost]));
         let confirmations = [ConfirmationAwaited(restored), ConfirmationAwaited(lost)];
         assert_eq!(events, [[Denied(restored), Denied(lost)], confirmations].concat());
+    }
+
+    #[test]
+    fn only_a_recovery_separates_two_turns() {
+        let [first, second] =
+            [1_700_000_000, 1_700_000_060].map(|at| GuestTurn::after_recovery(ClusterIncarnation::at(at, 7)));
+        assert!(!may_span_recovery(GuestTurn(3), GuestTurn(100)));
+        assert!(!may_span_recovery(first, GuestTurn(first.0 + 100)));
+        assert!(may_span_recovery(GuestTurn(100), first));
+        assert!(may_span_recovery(GuestTurn(first.0 + 100), second));
     }
 }

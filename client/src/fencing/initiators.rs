@@ -14,7 +14,7 @@ use cairn_proto::ids::GuestName;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::api::{Challenge, Effect, GuestAction, PathEvent, PathNotice, SessionId};
+use super::api::{Challenge, Effect, GuestAction, PathEvent, PathNotice, SessionId, may_span_recovery};
 use super::claims::LeaveNotice;
 use super::limits::{CHALLENGE_TIMEOUT, CONTEST_PAUSE};
 use super::{AttachState, Gate, Session, Stage};
@@ -135,6 +135,11 @@ impl<T> Gate<T> {
                 self.queue_drained(claim.guest.name);
             }
             _ => {}
+        }
+        if may_span_recovery(claim.turn, ruling.turn) {
+            // A recovery may have brought a name back, whose new denial must close other paths first. The driver
+            // repeats the request for each confirmation that is still awaited.
+            self.leave_notices.retain(|notice| notice.want != ClaimKind::Drained);
         }
         // Otherwise other guests would be served beside the initiators, without a claim.
         self.is_shared &= !self.serves_initiators;

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 use cairn_api::admin::{DenyHostRequest, NvmeHost, NvmeTarget, Volume, VolumeSelector};
 use cairn_api::{Json, MetaClient};
 use cairn_cli::config::Span;
+use cairn_client::fencing::api::may_span_recovery;
 use cairn_ops::volumes::{failed, look_up};
 use cairn_ops::{Failure, FailureKind};
+use cairn_proto::ids::GuestTurn;
 use clap::Args;
 
 use super::host_nqn;
@@ -104,6 +106,13 @@ pub(crate) async fn await_fence(
     loop {
         let response = meta.get_volume(VolumeSelector::id(volume.id).into()).await;
         let waits_for = match response.map_err(|error| failed(meta, doing.clone(), &error)) {
+            // The recovered metadata may lack the denial, so that nothing seems to be pending.
+            Ok(current) if may_span_recovery(GuestTurn(volume.guest_turn), GuestTurn(current.guest_turn)) => {
+                let message = format!("can't {doing}: the metadata was recovered meanwhile");
+                return Err(
+                    Failure::new(FailureKind::Failed, message).hint("The host may still write: repeat this command.")
+                );
+            }
             Ok(current) => match pending_denials(&current, nqn) {
                 0 => return Ok(current),
                 pending => format!("the export or the replicas to fence {}", count(pending, "host")),

@@ -199,7 +199,7 @@ fn for_ratchet(counts: &Counts, devices: u8) -> Vec<ratchet::Count> {
             gated.push(ratchet::Count {
                 name: format!("devices={devices} {} {}", case.name, quantity.name()),
                 value: total(parts),
-                tolerance: match quantity.is_steady(load_of(case).depth) {
+                tolerance: match quantity.is_steady(&load_of(case)) {
                     true => Tolerance::Steady,
                     false => Tolerance::Noisy,
                 },

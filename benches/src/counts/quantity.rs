@@ -3,6 +3,7 @@
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::matrix::{Case, DEEP_READS, DEEP_WRITES, LARGE_READS, LARGE_WRITES, SMALL_READS, SMALL_WRITES};
+use crate::store::work::Load;
 
 /// The cases, in the order in which they run. Random writes come last, because they cause background work.
 pub(super) const CASES: [Case; 6] = [
@@ -83,13 +84,15 @@ impl Quantity {
         }
     }
 
-    /// Whether the count repeats within a few percent at this queue depth. Others depend on how the threads happen to
-    /// form batches.
-    pub(super) fn is_steady(self, depth: usize) -> bool {
+    /// Whether the count repeats within a few percent under this load. Others depend on how the threads happen to form
+    /// batches.
+    pub(super) fn is_steady(self, load: &Load) -> bool {
         use Quantity::*;
         match self {
-            TlsBytes | CopiedBytes | Checksums => true,
-            SystemCalls | Sleeps => depth == 1,
+            TlsBytes | CopiedBytes => true,
+            // Between single writes, the devices find time for a varying amount of background work that hashes blocks.
+            Checksums => !(load.write && load.depth == 1),
+            SystemCalls | Sleeps => load.depth == 1,
             ZeroedBytes | Allocations | PageFaults | Segments | DeviceOperations | DiskBytes => false,
         }
     }

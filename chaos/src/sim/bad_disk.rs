@@ -87,7 +87,7 @@ pub(super) struct BadDisk {
     /// Whether the disk stays in use even if it has lost commits undetectably. `disk_faults` sets this, and judges the
     /// outcome itself.
     pub(super) keeps_unnoticed_losses: bool,
-    /// The contents that were corrupted on this disk when no other device of their group had a copy.
+    /// The contents that were corrupted on this disk when no other device had a copy.
     pub(super) last_copies: Vec<Content>,
 }
 

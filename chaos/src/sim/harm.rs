@@ -100,7 +100,7 @@ impl World {
             let id = self.group_at(self.index_of(content.volume), content.block);
             state.groups().get(&id).is_some_and(|group| {
                 // The faulty disk counts too, because its copy may have been repaired.
-                let mut nodes = group.listed_devices().filter_map(|it| self.setup.node_of(it));
+                let mut nodes = 0..self.options.nodes;
                 group.origin.loss_accepted
                     && group.in_sync == [faulty]
                     && !self.bad_disk.last_copies.contains(content)

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use cairn_api::ProblemCode;
 use cairn_api::admin::Problem;
-use cairn_proto::ids::{DeviceId, GroupId};
+use cairn_proto::ids::DeviceId;
 use cairn_proto::units::ByteSize;
 
 use crate::leader::ClusterView;
@@ -137,10 +137,10 @@ struct Pool<'a, 'b> {
 impl<'a> Pool<'a, '_> {
     /// Returns the largest shortage that the loss of `lost` would cause, if any.
     fn shortage(&mut self, lost: &Host<'a>) -> Option<Shortage> {
-        let (demands, unreplicated_bytes) = self.demands(lost);
+        let (demands, replicated_bytes) = self.demands(lost);
         let own_free_bytes = sum(lost.devices.iter().map(|it| it.free_bytes));
         let mut candidates = vec![Shortage {
-            needed_bytes: lost.used_bytes.saturating_sub(unreplicated_bytes),
+            needed_bytes: replicated_bytes,
             free_bytes: self.free_bytes.saturating_sub(own_free_bytes),
         }];
         for (rule, demand) in demands {
@@ -155,22 +155,25 @@ impl<'a> Pool<'a, '_> {
         shortages.max_by_key(|it| it.needed_bytes - it.free_bytes)
     }
 
-    /// Returns the replicas of `lost` by placement rule, and the bytes of volumes with a single replica, which can't
-    /// be rebuilt in any case.
+    /// Returns the replicas of `lost` by placement rule, and their total bytes. Groups with a single replica don't
+    /// count, because they can't be rebuilt in any case. The total is 0 while the size of such a group is unknown.
     fn demands(&self, lost: &Host<'a>) -> (BTreeMap<PlacementRule<'a>, Demand<'a>>, u64) {
         let state = self.cluster.state;
         let mut demands = BTreeMap::<_, Demand<'a>>::new();
-        let mut unreplicated_bytes = 0_u64;
+        let mut unreplicated_bytes = Some(0_u64);
+        let mut has_replicated_group = false;
         let groups_per_device = self.groups_per_host.div_ceil(lost.devices.len());
         for space in &lost.devices {
             for id in state.groups_on(space.id).iter().take(groups_per_device) {
                 let group = &state.groups()[id];
-                // A group that is being repaired or moved is about to have other members.
-                if state.unhealthy_groups().contains(id) {
+                let bytes = self.cluster.leader.observations().usage.known_bytes(state, *id);
+                if group.in_sync.len() == 1 {
+                    unreplicated_bytes = unreplicated_bytes.zip(bytes).map(|(sum, it)| sum.saturating_add(it));
                     continue;
                 }
-                if group.in_sync.len() == 1 {
-                    unreplicated_bytes = unreplicated_bytes.saturating_add(self.bytes_of(*id));
+                has_replicated_group = true;
+                // A group that is being repaired or moved is about to have other members.
+                if state.unhealthy_groups().contains(id) {
                     continue;
                 }
                 let rule = PlacementRule::of(state, id.volume);
@@ -179,19 +182,12 @@ impl<'a> Pool<'a, '_> {
                 let mut taken = Vec::from_iter(sites.map(|site| site.domain(rule.spread)));
                 taken.sort_unstable();
                 taken.dedup();
-                add(demands.entry(rule).or_default(), taken, self.bytes_of(*id));
+                add(demands.entry(rule).or_default(), taken, bytes.unwrap_or(0));
             }
         }
-        (demands, unreplicated_bytes)
-    }
-
-    fn bytes_of(&self, group: GroupId) -> u64 {
-        self.cluster
-            .leader
-            .observations()
-            .usage
-            .stored_bytes(group)
-            .unwrap_or(0)
+        // Without a replicated group, the rest of the used space is only the store's own metadata.
+        let known_bytes = unreplicated_bytes.filter(|_| has_replicated_group);
+        (demands, known_bytes.map_or(0, |it| lost.used_bytes.saturating_sub(it)))
     }
 
     /// Returns the free bytes of those devices of `hosts` that `rule` allows.

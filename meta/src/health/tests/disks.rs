@@ -79,6 +79,7 @@ fn fill(rig: &mut Rig, nodes: u8, percent: u64) {
 
 pub(super) fn four_hosts_lack_room_for_a_rebuild_until_a_fifth_is_added(case: Case) -> Cured {
     let mut rig = Rig::new(4);
+    rig.apply(create("v", GIB));
     fill(&mut rig, 4, 67);
     case.given(rig)
         .caused_by("ssd", |rig| fill(rig, 4, 74))
@@ -92,8 +93,32 @@ pub(super) fn four_hosts_lack_room_for_a_rebuild_until_a_fifth_is_added(case: Ca
 #[test]
 fn three_host_cluster_is_not_warned_about_lack_of_rebuild_space() {
     let mut rig = Rig::new(3);
+    rig.apply(create("v", GIB));
     fill(&mut rig, 3, 79);
     assert_eq!(problems(&mut rig, ProblemCode::NoRebuildRoom), []);
+}
+
+#[test]
+fn used_space_that_may_need_no_rebuild_is_not_reported_as_lack_of_rebuild_space() {
+    let mut rig = Rig::new(4);
+    fill(&mut rig, 4, 79);
+    assert_eq!(problems(&mut rig, ProblemCode::NoRebuildRoom), [], "no volume exists");
+    let mut create_volume = |name: &str, replicas: u8| {
+        rig.apply(CreateVolume {
+            settings: VolumeSettings {
+                replicas,
+                write_quorum: replicas.div_ceil(2),
+                ..Default::default()
+            },
+            ..create(name, GIB)
+        });
+        rig.pass(2);
+        problems(&mut rig, ProblemCode::NoRebuildRoom)
+    };
+    for name in ["a", "b", "c", "d"] {
+        assert_eq!(create_volume(name, 1), [], "single replicas can't be rebuilt");
+    }
+    assert_eq!(create_volume("e", 3), [], "the single replicas have an unknown size");
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! for `Driver::update_dedicated`, which runs when all of them are in the table.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use cairn_proto::frame::{ChannelId, window_cost};
 use cairn_proto::message::{Envelope, Ticket};
@@ -26,6 +27,8 @@ pub(super) enum Path {
 
 /// A session for which a dedicated connection has been opened.
 struct SessionPaths {
+    /// The address of the device's node.
+    node: SocketAddr,
     /// The route of each [`Path`], or `None` if it has broken.
     routes: [Option<Route>; 2],
     /// The path from which the session's next frame comes, and on which it sends.
@@ -54,8 +57,9 @@ impl DedicatedSessions {
     }
 
     /// Records the new dedicated connection `key` of a session that is on `channel`.
-    pub(super) fn add(&mut self, conn: ConnId, channel: Route, key: usize) {
+    pub(super) fn add(&mut self, conn: ConnId, node: SocketAddr, channel: Route, key: usize) {
         let paths = SessionPaths {
+            node,
             routes: [Some(channel), Some((key, ChannelId::FIRST))],
             current: Path::Channel,
             early: Vec::new(),
@@ -86,6 +90,19 @@ impl DedicatedSessions {
         (paths.current, paths.early_bytes) = (to, 0);
         Some((route, std::mem::take(&mut paths.early)))
     }
+
+    /// Returns the session to end if the early frames exceed [`EARLY_BYTES_MAX`]. It is the largest one of the node
+    /// that has sent the most, so that a node which fills the pool can't end the sessions of others.
+    fn session_over_share(&self) -> Option<ConnId> {
+        let all = || self.sessions.values();
+        if all().map(|it| it.early_bytes).sum::<u64>() <= EARLY_BYTES_MAX {
+            return None;
+        }
+        let bytes_of = |node| all().filter(|it| it.node == node).map(|it| it.early_bytes).sum::<u64>();
+        let sessions = self.sessions.iter();
+        let largest = sessions.max_by_key(|(_, it)| (bytes_of(it.node), it.early_bytes));
+        largest.map(|(conn, _)| *conn)
+    }
 }
 
 impl Driver {
@@ -97,8 +114,8 @@ impl Driver {
         };
         paths.early_bytes += window_cost(envelope.encode().len()) as u64;
         paths.early.push(envelope);
-        if self.dedicated.sessions.values().map(|it| it.early_bytes).sum::<u64>() > EARLY_BYTES_MAX {
-            self.end_session(conn, false);
+        if let Some(largest) = self.dedicated.session_over_share() {
+            self.end_session(largest, false);
         }
         None
     }
@@ -136,5 +153,24 @@ impl Driver {
                 self.connect_dedicated(channel, ticket);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_pool_of_early_frames_ends_a_session_of_the_node_that_has_sent_the_most() {
+        let mut dedicated = DedicatedSessions::default();
+        let mut add = |conn: u64, port: u16, tenths: u64| {
+            let (conn, node) = (ConnId(conn), SocketAddr::from(([127, 0, 0, 1], port)));
+            dedicated.add(conn, node, (0, ChannelId::FIRST), 1);
+            dedicated.sessions.get_mut(&conn).unwrap().early_bytes = EARLY_BYTES_MAX * tenths / 10;
+            dedicated.session_over_share()
+        };
+        assert_eq!([add(0, 1, 2), add(1, 1, 3), add(2, 1, 2)], [None; 3]);
+        // The last session is the largest, and the one that exceeds the limit.
+        assert_eq!(add(3, 2, 4), Some(ConnId(1)));
     }
 }

@@ -84,8 +84,8 @@ pub const DEVICE_OUTBOX_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;
 pub const SHARED_OUTBOX_BYTES_MAX: u64 = 2 * (CHANNELS_MAX * CHANNEL_WINDOW_BYTES) as u64;
 /// Maximum number of dedicated connections to devices, per thread. Further busy sessions stay on their channels.
 pub const DEDICATED_CONNECTIONS_MAX: usize = 64;
-/// Maximum bytes of the frames that wait for a `Switch` on their session's other path, per thread. A session that
-/// exceeds this is closed.
+/// Maximum bytes of the frames that wait for a `Switch` on their session's other path, per thread. Beyond it, a
+/// session of the node that has sent the most is closed.
 pub const EARLY_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;
 /// Connect timeout for one address of a device, after which the next address is tried.
 pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);

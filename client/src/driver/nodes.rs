@@ -197,7 +197,8 @@ impl Driver {
         link.outbox.push_frame(accept.encode());
         let key = self.sources.insert(None);
         self.links.insert((link.target.clone(), key));
-        self.dedicated.add(session.conn, self.by_conn[&session.conn], key);
+        self.dedicated
+            .add(session.conn, address, self.by_conn[&session.conn], key);
         self.try_addresses(key, link, [address].into());
     }
 

@@ -182,13 +182,7 @@ pub(super) fn a_host_must_be_confirmed_after_a_recovery(rig: &mut Rig) {
         }
     }
     rig.cairn("meta backup meta.backup");
-    rig.cluster.kill(&[Part::Meta(1)]);
-    std::fs::remove_dir_all(rig.cluster.meta_dir(1)).unwrap();
-    let address = rig.cluster.address(Part::Meta(1));
-    rig.cairn(&format!(
-        "meta recover --dir meta-1 --advertise {address} --credential meta.cairn --backup meta.backup"
-    ));
-    rig.cluster.start(Part::Meta(1)).unwrap();
+    rig.begin_recovery_from("meta.backup");
     rig.wait_for("meta recover status", |status| !status["nodes_heard"][0].is_null());
     let busy = Some(Error::Failed(Status::CONNECT_BUSY));
     assert_eq!(rig.connect(&options, 2).err(), busy);

@@ -6,7 +6,7 @@ use std::thread;
 
 use cairn_testkit::nvme::limits::{COMMAND_TIMEOUT, LINUX_KEEP_ALIVE};
 use cairn_testkit::nvme::{Command, Error, Response, Status};
-use cairn_testkit::process::{self, Guarded};
+use cairn_testkit::process::{self, Guarded, run};
 use cairn_testkit::wait::busy_wait_for;
 
 use super::{AT, BLOCK, Rig, eventually, nqn};
@@ -88,4 +88,33 @@ fn a_denial_is_pending_while_a_write_waits_for_the_nodes(rig: &Rig) {
     rig.host(&rig.allow("pending", "b", ""), &[1])
         .write(AT, &[3; BLOCK])
         .unwrap();
+}
+
+/// The recovered metadata lacks the denial, so a command that only waited for it to disappear would report success.
+#[test]
+fn deny_fails_if_the_metadata_is_recovered_while_it_waits() {
+    let rig = &mut Rig::start(1);
+    let mut denied = rig.connect(&rig.create_for_host("pending", ""), 1).unwrap();
+    denied.io.execute(Command::write(AT, &[1; BLOCK])).unwrap();
+    rig.cairn("meta backup meta.backup");
+    let nodes = Vec::from_iter(rig.cluster.nodes().map(|node| rig.cluster.pid(node)));
+    nodes.iter().copied().for_each(process::freeze);
+    denied.io.submit(Command::write(AT, &[2; BLOCK])).unwrap();
+    // A frozen export can't confirm the denial, even if it has not received the write yet.
+    process::freeze(rig.export_pid(1));
+    let mut command = rig.command(&deny_a("pending"));
+    let deny = thread::spawn(move || run(&mut command));
+    rig.wait_for("volume show pending", |it| it["nvme"]["hosts"][0]["denied"] == true);
+
+    rig.begin_recovery_from("meta.backup");
+    nodes.into_iter().for_each(process::resume);
+    process::resume(rig.export_pid(1));
+    rig.wait_for("meta recover status", |status| !status["nodes_heard"][0].is_null());
+    rig.cairn("meta recover finish");
+    let deny = deny.join().unwrap();
+    let is_explained = deny.err.contains("the metadata was recovered") && deny.err.contains("repeat this command");
+    assert!(!deny.status.success() && is_explained, "{deny:#?}");
+
+    rig.cairn(&deny_a("pending"));
+    assert!(denied.io.execute(Command::write(AT, &[3; BLOCK])).is_err());
 }

@@ -146,6 +146,17 @@ impl Rig {
         Host::connect(options, &Vec::from_iter(exports.iter().map(|it| self.address(*it)))).unwrap()
     }
 
+    /// Destroys the metadata server, and starts one that recovers from the file `backup`.
+    pub(super) fn begin_recovery_from(&mut self, backup: &str) {
+        self.cluster.kill(&[Part::Meta(1)]);
+        std::fs::remove_dir_all(self.cluster.meta_dir(1)).unwrap();
+        let address = self.cluster.address(Part::Meta(1));
+        self.cairn(&format!(
+            "meta recover --dir meta-1 --advertise {address} --credential meta.cairn --backup {backup}"
+        ));
+        self.cluster.start(Part::Meta(1)).unwrap();
+    }
+
     pub(super) fn export_pid(&self, export: u8) -> i32 {
         self.cluster.pid(Part::Export(export))
     }

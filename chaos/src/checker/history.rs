@@ -5,6 +5,7 @@ pub mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
 use cairn_proto::ids::{Generation, VolumeId};
@@ -69,7 +70,7 @@ pub struct Op {
 
 impl Op {
     /// The blocks that the operation touches, wholly or in part.
-    pub fn blocks(&self) -> std::ops::Range<u64> {
+    pub fn blocks(&self) -> Range<u64> {
         let per_block = SECTORS_PER_BLOCK as u64;
         self.sector / per_block..(self.sector + self.sectors).div_ceil(per_block)
     }
@@ -198,15 +199,28 @@ impl History {
 
     /// Whether `block` was overwritten by an acknowledged operation that was invoked after `writer` had ended.
     pub fn is_replaced(&self, writer: OpNumber, volume: VolumeId, block: u64) -> bool {
-        let number = writer.checked_sub(self.settled + 1);
-        let op = number.and_then(|number| self.ops.get(number as usize));
-        let ended = op.map_or(0, |op| op.ended.as_ref().map_or(Instant::MAX, |(at, ..)| *at));
-        let written = self
-            .ops
-            .iter()
-            .filter(|op| matches!(op.kind, OpKind::Write | OpKind::Zero));
-        let mut written = written.filter(|op| op.volume == volume && op.done().is_some() && op.called.0 > ended);
-        written.any(|op| op.blocks().contains(&block))
+        let later = self.span_of(writer).1..Instant::MAX;
+        self.overwrites_within(volume, block, later).next().is_some()
+    }
+
+    /// Returns when `writer` was invoked, and when it ended or else `Instant::MAX`. Both are 0 if it was dropped.
+    fn span_of(&self, writer: OpNumber) -> (Instant, Instant) {
+        let index = writer.checked_sub(self.settled + 1);
+        let op = index.and_then(|index| self.ops.get(index as usize));
+        op.map_or((0, 0), |op| {
+            (op.called.0, op.ended.as_ref().map_or(Instant::MAX, |(at, ..)| *at))
+        })
+    }
+
+    /// Iterates over the operations that change `block`, and were invoked and acknowledged within `window`.
+    fn overwrites_within(&self, volume: VolumeId, block: u64, window: Range<Instant>) -> impl Iterator<Item = &Op> {
+        self.ops.iter().filter(move |op| {
+            matches!(op.kind, OpKind::Write | OpKind::Zero)
+                && op.volume == volume
+                && op.called.0 > window.start
+                && matches!(op.ended, Some((at, _, End::Done(_))) if at < window.end)
+                && op.blocks().contains(&block)
+        })
     }
 
     /// Returns the operation with this number, which [`settle`](Self::settle) must not have dropped yet.

@@ -33,6 +33,14 @@ pub struct Content {
     pub zeroes: [bool; SECTORS_PER_BLOCK],
 }
 
+impl Content {
+    /// Whether the block has zeroes wherever it overlaps the `count` sectors of its volume from `first` on.
+    pub fn is_zero_in(&self, first: u64, count: u64) -> bool {
+        let mut sectors = (self.block * SECTORS_PER_BLOCK as u64..).zip(self.zeroes);
+        sectors.all(|(sector, is_zero)| is_zero || !(first..first + count).contains(&sector))
+    }
+}
+
 /// The writer number that stands for zeroes.
 pub const ZEROES: Writer = 0;
 

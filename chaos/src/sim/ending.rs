@@ -327,8 +327,11 @@ impl World {
             };
             let may_remain = |volume: VolumeId, block: u64| {
                 let was_read = excused_reads(volume).any(|(_, blocks)| blocks.contains(&block));
-                let is_lost =
-                    || excused_reads(volume).count() > 0 && self.may_inherit_damage(volume, &(block..block + 1));
+                let is_lost = || {
+                    excused_reads(volume).count() > 0
+                        && (self.may_inherit_damage(volume, &(block..block + 1))
+                            || self.any_layer_has_lost_last_copy(volume, block))
+                };
                 self.excused.by(DAMAGE_REMAINS, was_read || is_lost())
             };
             let mut lost = store.volumes_with_lost_blocks();

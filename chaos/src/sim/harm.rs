@@ -9,20 +9,19 @@ use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use super::excuses::{LAST_COPY_DAMAGED, ONLY_REPLICA_DAMAGED, OPEN_WRITE_DAMAGED};
 use super::process::Process;
 use super::world::World;
+use crate::checker::history::images::ImageId;
 use crate::checker::history::{End, Op, OpKind, OpNumber};
-use crate::checker::pattern::{Content, SECTORS_PER_BLOCK};
+use crate::checker::pattern::Content;
 
 impl World {
     /// Iterates over the operations that may have produced `content`: the writes whose numbers it contains, and each
     /// unacknowledged zeroing operation whose sectors are all zero in it.
     fn writers_of<'a>(&'a self, content: &'a Content) -> impl Iterator<Item = OpNumber> + 'a {
-        let first = content.block * SECTORS_PER_BLOCK as u64;
         let zeroing = self.history.ops().iter().filter(move |op| {
-            let mut sectors = (first..).zip(content.zeroes);
             (op.volume, op.kind) == (content.volume, OpKind::Zero)
                 && op.blocks().contains(&content.block)
                 && !matches!(op.ended, Some((.., End::Done(_))))
-                && sectors.all(|(sector, is_zero)| is_zero || !(op.sector..op.sector + op.sectors).contains(&sector))
+                && content.is_zero_in(op.sector, op.sectors)
         });
         content.writers.iter().copied().chain(zeroing.map(|op| op.number))
     }
@@ -52,9 +51,7 @@ impl World {
             (self.options.rot && !self.options.has_bad_disk() && is_open) || self.has_unreadable_open_write(number);
         self.excused
             .by(ONLY_REPLICA_DAMAGED, self.has_one_bad_copy(op.volume, &blocks))
-            || self
-                .excused
-                .by(LAST_COPY_DAMAGED, self.has_lost_last_copy(op.volume, &blocks))
+            || self.has_lost_last_copy(&blocks, |content| self.history.volume_may_contain(op.volume, content))
             || (is_open && self.may_lose_open_write(op.volume))
             || (self.history.was_restored(op.volume) && self.may_inherit_damage(op.volume, &blocks))
     }
@@ -112,10 +109,23 @@ impl World {
         self.bad_disk.last_copies.extend(found);
     }
 
-    /// Whether the newest content of one of these blocks may be a last copy that was corrupted.
-    fn has_lost_last_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
-        let mut corrupted = self.newest_corrupted(volume, blocks.clone());
-        corrupted.any(|content| self.bad_disk.last_copies.contains(content))
+    /// Whether the last copy of one of these blocks was corrupted while it had a content that `is_relevant` accepts.
+    fn has_lost_last_copy(&self, blocks: &Range<u64>, is_relevant: impl Fn(&Content) -> bool) -> bool {
+        let mut corrupted = self.bad_disk.last_copies.iter();
+        let is_lost = corrupted.any(|content| blocks.contains(&content.block) && is_relevant(content));
+        self.excused.by(LAST_COPY_DAMAGED, is_lost)
+    }
+
+    /// Whether these blocks of a snapshot may have a content whose last copy was corrupted.
+    pub(super) fn snapshot_has_lost_last_copy(&self, image: ImageId, blocks: &Range<u64>) -> bool {
+        self.has_lost_last_copy(blocks, |content| self.history.image_may_contain(image, content))
+    }
+
+    /// Whether a block of `volume`, or of any of its snapshots, may have a content whose last copy was corrupted.
+    pub(super) fn any_layer_has_lost_last_copy(&self, volume: VolumeId, block: u64) -> bool {
+        self.has_lost_last_copy(&(block..block + 1), |content| {
+            self.history.volume_may_contain(volume, content) || self.history.any_image_may_contain(volume, content)
+        })
     }
 
     /// Whether a block of `volume` may be lost if an unacknowledged write to it is damaged. That is allowed if the
@@ -128,15 +138,10 @@ impl World {
     }
 
     /// Whether the faulty disk has damaged a write to these blocks of which it may have had the only copy, because the
-    /// write was never acknowledged, the volume may run on one replica, or an accepted loss had left only this disk.
-    /// The other members then mark the block as lost (rule 37), and a snapshot keeps that mark.
+    /// write was never acknowledged, or the volume may run on one replica. The other members then mark the block as
+    /// lost (rule 37), and a snapshot keeps that mark.
     pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let line = self.history.line_of(volume);
-        let mut last_copies = self.bad_disk.last_copies.iter();
-        let was_last_copy = last_copies.any(|it| line.contains(&it.volume) && blocks.contains(&it.block));
-        if self.excused.by(LAST_COPY_DAMAGED, was_last_copy) {
-            return true;
-        }
         let record = &self.volumes[self.index_of(volume)].created.volume;
         let may_be_only_copy = |writer: OpNumber| {
             record.allow_single_replica || !matches!(self.history.op(writer).ended, Some((.., End::Done(_))))

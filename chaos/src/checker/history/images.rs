@@ -14,9 +14,9 @@ use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::time::Time;
 
-use super::{History, Op, OpKind, Violation};
+use super::{History, Op, OpKind, OpNumber, Violation};
 use crate::checker::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
-use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_in};
+use crate::checker::pattern::{Content, SECTORS_PER_BLOCK, ZEROES, writer_in};
 
 pub(crate) const ONE_INSTANT: &str = "a snapshot shows one instant";
 const NEVER_CHANGES: &str = "a snapshot never changes";
@@ -176,6 +176,44 @@ impl History {
     pub fn may_be_undone(&self, op: &Op) -> bool {
         self.restores_of(op.volume)
             .any(|restore| restore.answered > op.called.0)
+    }
+
+    /// Whether `content` may be what `volume` contains now, because it was written to it or inherited from a snapshot.
+    pub fn volume_may_contain(&self, volume: VolumeId, content: &Content) -> bool {
+        self.may_have_contained(volume, Instant::MAX..Instant::MAX, content)
+    }
+
+    /// Whether `content` may be part of a snapshot.
+    pub fn image_may_contain(&self, id: ImageId, content: &Content) -> bool {
+        let image = &self.images.all[id.0];
+        self.may_have_contained(image.volume, image.asked.0..image.answered.0, content)
+    }
+
+    /// Whether `content` may be part of any snapshot of `volume`, including the deleted ones.
+    pub fn any_image_may_contain(&self, volume: VolumeId, content: &Content) -> bool {
+        let mut images = self.images.all.iter().enumerate();
+        images.any(|(id, image)| image.volume == volume && self.image_may_contain(ImageId(id), content))
+    }
+
+    /// Whether `volume` may have contained `content` at some instant of `window`.
+    fn may_have_contained(&self, volume: VolumeId, window: Range<Instant>, content: &Content) -> bool {
+        let survives = |began: Instant, ended: Instant| {
+            // Zeroes don't identify their writer, so the content may be the result of a later zeroing.
+            let mut later = self.overwrites_within(volume, content.block, ended..window.start);
+            began < window.end && later.all(|op| op.kind == OpKind::Zero && content.is_zero_in(op.sector, op.sectors))
+        };
+        let is_written = |writer: &OpNumber| {
+            let (began, ended) = self.span_of(*writer);
+            survives(began, ended)
+        };
+        let is_inherited = |restore: &Restore| {
+            survives(restore.asked.0, restore.answered)
+                && self.images.all[restore.image.0].answered.0 < window.end
+                && self.image_may_contain(restore.image, content)
+        };
+        // A block of zeroes has no writer that could date it.
+        (content.volume == volume && (content.writers.is_empty() || content.writers.iter().any(is_written)))
+            || self.restores_of(volume).any(is_inherited)
     }
 
     /// Whether the volume is a clone, or was rolled back.

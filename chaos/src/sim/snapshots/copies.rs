@@ -179,7 +179,8 @@ impl World {
         }
         let may_be_lost = |at: DamagedBlocks| {
             let block = at.volume_block();
-            self.options.rot && self.has_harmed_only_copy(at.group.volume, &(block..block + 1))
+            self.any_layer_has_lost_last_copy(at.group.volume, block)
+                || (self.options.rot && self.has_harmed_only_copy(at.group.volume, &(block..block + 1)))
         };
         opened
             .verify(self.counts_exactly(node), may_be_lost, &self.groups_without(node))

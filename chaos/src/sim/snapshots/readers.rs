@@ -183,11 +183,14 @@ impl World {
                     let end = blocks.start + extent.length / BYTES;
                     // A block that may be lost may be listed as changed even if nobody wrote it, so do not check such
                     // extents.
-                    let may_be_lost = self.may_inherit_damage(taken.volume, &(blocks.start..end))
-                        || self.snapshot_awaits_late_replica(taken.volume, &(blocks.start..end));
+                    let listed = blocks.start..end;
+                    let images = (self.users.taken[from].image, taken.image);
+                    let may_be_lost = self.may_inherit_damage(taken.volume, &listed)
+                        || self.snapshot_has_lost_last_copy(images.0, &listed)
+                        || self.snapshot_has_lost_last_copy(images.1, &listed)
+                        || self.snapshot_awaits_late_replica(taken.volume, &listed);
                     if !(extent.data && may_be_lost) {
-                        let images = (self.users.taken[from].image, taken.image);
-                        self.history.listed(images, blocks.start..end, extent.data);
+                        self.history.listed(images, listed, extent.data);
                     }
                     blocks.start = end;
                 }
@@ -200,7 +203,10 @@ impl World {
                 }
                 self.users.count("lists");
             }
-            (Err(VolumeError::Damaged), _) if self.may_inherit_damage(taken.volume, &blocks) => {
+            (Err(VolumeError::Damaged), _)
+                if self.may_inherit_damage(taken.volume, &blocks)
+                    || self.snapshot_has_lost_last_copy(taken.image, &blocks) =>
+            {
                 *self.errors.entry("Damaged".to_string()).or_default() += 1;
                 self.excused.damaged.push((taken.volume, blocks));
             }

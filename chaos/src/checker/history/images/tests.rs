@@ -1,5 +1,4 @@
 use super::*;
-use crate::checker::history::OpNumber;
 use crate::checker::pattern::fill;
 
 const A: VolumeId = VolumeId(1);
@@ -188,5 +187,38 @@ fn change_list_must_be_neither_incomplete_nor_excessive() {
         let to = story.snapshot(&[new, old]);
         story.history.listed((from, to), blocks, has_changed);
         assert_eq!(story.broken(), (!is_right).then_some(CHANGES));
+    }
+}
+
+#[test]
+fn content_is_only_in_snapshots_from_its_lifetime_and_in_what_inherits_from_them() {
+    let mut story = Story::new();
+    let earlier = story.snapshot(&[ZEROES]);
+    let writer = story.write(A, 0);
+    let content = Content {
+        volume: A,
+        block: 0,
+        writers: [writer].into(),
+        zeroes: [false; SECTORS_PER_BLOCK],
+    };
+    assert!(story.history.volume_may_contain(A, &content));
+    assert!(!story.history.any_image_may_contain(A, &content));
+
+    let asked = story.history.ask();
+    let overwriter = story.write(A, 0);
+    let concurrent = story.taken(asked, A, &[writer]);
+    let later = story.snapshot(&[overwriter]);
+    let found = [earlier, concurrent, later].map(|image| story.history.image_may_contain(image, &content));
+    assert_eq!(found, [false, true, false]);
+    assert!(!story.history.volume_may_contain(A, &content));
+    assert!(story.history.any_image_may_contain(A, &content));
+
+    for volume in [A, B] {
+        story.restore(volume, later);
+        assert!(!story.history.volume_may_contain(volume, &content));
+        story.restore(volume, concurrent);
+        assert!(story.history.volume_may_contain(volume, &content));
+        story.write(volume, 0);
+        assert!(!story.history.volume_may_contain(volume, &content));
     }
 }

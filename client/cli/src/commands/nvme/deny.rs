@@ -17,6 +17,8 @@ use crate::commands::{ago, run_confirmed};
 use crate::limits::{FENCE_NOTICE_INTERVAL, FENCE_POLL_INTERVAL, FENCE_TIMEOUT};
 use crate::output::{self, count};
 
+const NOT_CONFIRMED: &str = "The host may still write: repeat this command.";
+
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("hosts").required(true))]
 #[command(after_help = "\
@@ -109,16 +111,14 @@ pub(crate) async fn await_fence(
             // The recovered metadata may lack the denial, so that nothing seems to be pending.
             Ok(current) if may_span_recovery(GuestTurn(volume.guest_turn), GuestTurn(current.guest_turn)) => {
                 let message = format!("can't {doing}: the metadata was recovered meanwhile");
-                return Err(
-                    Failure::new(FailureKind::Failed, message).hint("The host may still write: repeat this command.")
-                );
+                return Err(Failure::new(FailureKind::Failed, message).hint(NOT_CONFIRMED));
             }
             Ok(current) => match pending_denials(&current, nqn) {
                 0 => return Ok(current),
                 pending => format!("the export or the replicas to fence {}", count(pending, "host")),
             },
             Err(failure) if failure.kind == FailureKind::Unreachable => "the metadata servers".to_string(),
-            Err(failure) => return Err(failure),
+            Err(failure) => return Err(failure.add_hint(NOT_CONFIRMED.to_string())),
         };
         if began.elapsed() >= timeout {
             let message = format!("can't {doing}: timed out waiting for {waits_for}");

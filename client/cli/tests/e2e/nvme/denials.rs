@@ -1,12 +1,14 @@
 //! When `cairn volume deny` returns, no write of the host can take effect any more (rule NV2).
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 
 use cairn_testkit::nvme::limits::{COMMAND_TIMEOUT, LINUX_KEEP_ALIVE};
 use cairn_testkit::nvme::{Command, Error, Response, Status};
-use cairn_testkit::process::{self, Guarded, run};
+use cairn_testkit::process::{self, Guarded};
 use cairn_testkit::wait::busy_wait_for;
 
 use super::{AT, BLOCK, Rig, eventually, nqn};
@@ -90,9 +92,22 @@ fn a_denial_is_pending_while_a_write_waits_for_the_nodes(rig: &Rig) {
         .unwrap();
 }
 
+#[test]
+fn deny_fails_if_a_recovery_of_the_metadata_begins_while_it_waits() {
+    let error = deny_across_recovery(false);
+    assert!(error.contains("recovery is in progress"), "{error}");
+}
+
 /// The recovered metadata lacks the denial, so a command that only waited for it to disappear would report success.
 #[test]
-fn deny_fails_if_the_metadata_is_recovered_while_it_waits() {
+fn deny_fails_if_the_metadata_was_recovered_between_two_polls() {
+    let error = deny_across_recovery(true);
+    assert!(error.contains("the metadata was recovered"), "{error}");
+}
+
+/// Recovers the metadata while `volume deny` waits, and returns the command's error message. If `misses_recovery`, the
+/// command is frozen until the recovery has finished. Checks that the command succeeds when it is repeated.
+fn deny_across_recovery(misses_recovery: bool) -> String {
     let rig = &mut Rig::start(1);
     let mut denied = rig.connect(&rig.create_for_host("pending", ""), 1).unwrap();
     denied.io.execute(Command::write(AT, &[1; BLOCK])).unwrap();
@@ -102,19 +117,32 @@ fn deny_fails_if_the_metadata_is_recovered_while_it_waits() {
     denied.io.submit(Command::write(AT, &[2; BLOCK])).unwrap();
     // A frozen export can't confirm the denial, even if it has not received the write yet.
     process::freeze(rig.export_pid(1));
-    let mut command = rig.command(&deny_a("pending"));
-    let deny = thread::spawn(move || run(&mut command));
-    rig.wait_for("volume show pending", |it| it["nvme"]["hosts"][0]["denied"] == true);
+    let spawned = rig.command(&deny_a("pending")).stderr(Stdio::piped()).spawn();
+    let mut deny = Guarded::new(spawned.unwrap());
+    let mut stderr = BufReader::new(deny.child().stderr.take().unwrap());
+    let mut progress = String::new();
+    stderr.read_line(&mut progress).unwrap();
+    assert!(progress.starts_with("waiting for the export"), "{progress}");
+    if misses_recovery {
+        process::freeze(deny.pid());
+    }
 
     rig.begin_recovery_from("meta.backup");
     nodes.into_iter().for_each(process::resume);
     process::resume(rig.export_pid(1));
     rig.wait_for("meta recover status", |status| !status["nodes_heard"][0].is_null());
-    rig.cairn("meta recover finish");
-    let deny = deny.join().unwrap();
-    let is_explained = deny.err.contains("the metadata was recovered") && deny.err.contains("repeat this command");
-    assert!(!deny.status.success() && is_explained, "{deny:#?}");
+    if misses_recovery {
+        rig.cairn("meta recover finish");
+        process::resume(deny.pid());
+    }
+    assert!(!deny.wait(COMMAND_TIMEOUT).unwrap().success());
+    let error = std::io::read_to_string(stderr).unwrap();
+    assert!(error.contains("may still write: repeat this command"), "{error}");
+    if !misses_recovery {
+        rig.cairn("meta recover finish");
+    }
 
     rig.cairn(&deny_a("pending"));
     assert!(denied.io.execute(Command::write(AT, &[3; BLOCK])).is_err());
+    error
 }

@@ -693,6 +693,7 @@ impl VolumeLayer {
             let is_unlocked =
                 self.planted.is(Planted::CompareUnlocked) && matches!(op.work, AccessKind::CompareAndWrite(_));
             let exclusive = op.work.writes() && !is_unlocked;
+            let needs_lock = op.work.needs_lock();
             if exclusive && !self.planted.is(Planted::AheadAfterWrite) {
                 self.ahead.forget(span);
             }
@@ -705,7 +706,7 @@ impl VolumeLayer {
                 partial: None,
             };
             let piece = PieceKey(self.pieces.insert(piece));
-            if self.range_lock.acquire(piece, span.blocks(), exclusive) {
+            if !needs_lock || self.range_lock.acquire(piece, span.blocks(), exclusive) {
                 self.start_piece(piece);
             }
         }
@@ -747,7 +748,14 @@ impl VolumeLayer {
                     self.start(Part::Main(key), Operation::Confirm { range });
                 }
             },
-            AccessKind::Changes(above) => self.start(Part::Main(key), Operation::List { range, above: *above }),
+            AccessKind::Changes(above) => self.start(
+                Part::Main(key),
+                Operation::List {
+                    range,
+                    above: *above,
+                    is_status: false,
+                },
+            ),
             AccessKind::Status => self.start(Part::Main(key), Operation::Status { range }),
             AccessKind::Write(_) | AccessKind::CompareAndWrite(_) | AccessKind::Zero | AccessKind::Discard => {
                 self.write_piece(key)
@@ -783,9 +791,11 @@ impl VolumeLayer {
         let piece = self.pieces.remove(key.0);
         self.window.release(piece.charge);
         let mut next = Vec::new();
-        self.range_lock
-            .release(Some(key), piece.span.blocks(), |piece| next.push(piece));
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
+        if op.work.needs_lock() {
+            self.range_lock
+                .release(Some(key), piece.span.blocks(), |piece| next.push(piece));
+        }
         op.active -= 1;
         if let Some(error) = error {
             op.undone.push(piece.span);

@@ -88,6 +88,12 @@ impl Span {
 }
 
 impl AccessKind {
+    /// Whether a piece is ordered with the overlapping ones. A list of changes is not, because it may wait for a whole
+    /// comparison of the replicas, and writes must not wait behind it.
+    pub(super) fn needs_lock(&self) -> bool {
+        !matches!(self, AccessKind::Changes(_))
+    }
+
     /// Returns whether the access modifies the volume.
     pub(super) fn writes(&self) -> bool {
         matches!(

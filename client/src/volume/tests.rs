@@ -35,8 +35,11 @@ impl Blocks {
     fn start(&mut self, token: OpToken, operation: Operation) {
         for (_, other) in &self.started {
             let both_read = other.is_read() && operation.is_read();
+            let has_list = [other, &operation]
+                .iter()
+                .any(|it| matches!(it, Operation::List { .. }));
             assert!(
-                both_read || !other.range().overlaps(&operation.range()),
+                both_read || has_list || !other.range().overlaps(&operation.range()),
                 "{operation:?} overlaps {other:?}"
             );
         }
@@ -95,7 +98,7 @@ impl Blocks {
                 Outcome::Blank(Blocks::numbers(range).all(|number| !matches!(self.held.get(&number), Some(Some(_)))))
             }
             Operation::Confirm { .. } => Outcome::Confirmed,
-            Operation::List { .. } => unreachable!("this volume has no snapshots"),
+            Operation::List { .. } => Outcome::Listed(vec![(range.count(), BlockChange::Data)]),
             Operation::Status { .. } => {
                 let data = Blocks::numbers(range).map(|number| matches!(self.held.get(&number), Some(Some(_))));
                 let data: Vec<bool> = data.collect();
@@ -165,6 +168,18 @@ impl Bench {
             other => panic!("{other:?}"),
         }
     }
+}
+
+#[test]
+fn write_does_not_wait_for_an_overlapping_list_of_changes() {
+    let mut bench = Bench::new(VolumeLimits::DEFAULT);
+    let (offset, length, above) = (0, BLOCK_BYTES as u64, Version::ZERO);
+    bench.submit(1, VolumeOp::Changes { offset, length, above });
+    bench.submit(2, VolumeOp::Discard { offset, length });
+    assert_eq!(bench.blocks.started.len(), 2);
+    bench.run(&[1]);
+    assert!(bench.replies[&OpId(1)].is_ok() && bench.replies[&OpId(2)].is_ok());
+    assert!(bench.layer.range_lock.is_empty());
 }
 
 #[test]

@@ -63,6 +63,9 @@ pub enum Operation {
         /// Only blocks written after the write with this version are listed. Either zero, or the version of the last
         /// write included in a snapshot from which the volume's current state descends.
         above: Version,
+        /// True if the list serves a block status of a clone. Like a [`Status`](Self::Status), it then reports data
+        /// everywhere instead of waiting for a long comparison.
+        is_status: bool,
     },
     /// A read without data: completes when the replicas that store `range` confirm that no other client has taken over
     /// the volume (rule 17).

@@ -262,6 +262,7 @@ impl Resolver {
             Operation::Status { .. } => Operation::List {
                 range,
                 above: Version::ZERO,
+                is_status: true,
             },
             Operation::Discard { .. } if !self.planted.is(Planted::CloneDiscardsAsAbsence) => Operation::Zero { range },
             _ => operation.clone(),
@@ -295,6 +296,7 @@ impl Resolver {
             let list = Operation::List {
                 range: BlockRange::full_chunk(chunk),
                 above: Version::ZERO,
+                is_status: false,
             };
             self.steps
                 .push_back(ResolverAction::Head(OpToken(FILL_TOKENS + u64::from(chunk.0)), list));

@@ -24,7 +24,7 @@ use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::message::{Blocks, Message, Read, ReadResponse};
 use crate::planted::Planted;
-use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
+use crate::replication::api::{BlockChange, Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
 use crate::replication::limits::WRITE_BACK_BASES_MAX;
@@ -201,6 +201,8 @@ impl Group {
     fn start_early(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
         let is_long = |at: Time| cx.now.saturating_since(at) >= LIST_TIMEOUT;
         let is_long = self.startup.early_at.is_some_and(is_long);
+        // Writes to its blocks wait behind a block status, so it must not wait once a guest is running.
+        let is_status_due = is_long || self.startup.is_repeated;
         match operation {
             Operation::Read { range } if !self.lost.touches(range) => self.start_early_read(cx, op, range),
             // Each rejected write may use up part of a full member's reserve.
@@ -208,9 +210,16 @@ impl Group {
             Operation::Zero { .. } | Operation::Discard { .. } | Operation::Confirm { .. } => {
                 self.start(cx, op, operation);
             }
-            // These two conservative results ("not blank", "has data") are always safe.
+            // These conservative results ("not blank", "has data") are always safe.
             Operation::Blank { .. } => cx.done(op, Ok(Outcome::Blank(false))),
-            Operation::Status { range } if is_long => cx.done(op, Ok(Outcome::Status(vec![(range.count(), true)]))),
+            Operation::Status { range } if is_status_due => {
+                cx.done(op, Ok(Outcome::Status(vec![(range.count(), true)])))
+            }
+            Operation::List {
+                range, is_status: true, ..
+            } if is_status_due => {
+                cx.done(op, Ok(Outcome::Listed(vec![(range.count(), BlockChange::Data)])));
+            }
             // Clones request lists that no guest waits for, so don't shorten the timeouts yet.
             Operation::List { .. } if !is_long => {
                 self.io.early.deferred.push_back((op, operation));

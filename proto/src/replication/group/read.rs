@@ -60,6 +60,8 @@ pub(super) struct ReadState {
     /// For an [`Operation::List`], which lists changed blocks: the write sequence number after which a write counts as
     /// a change.
     above: Option<Version>,
+    /// True for an [`Operation::List`] that serves a block status.
+    is_status_list: bool,
     /// Extents that this read needs but that are unreadable on every replica, each with the number of the snapshot, or
     /// of the volume's current state, in which it was written.
     lost: Vec<(Layer, BlockRange)>,
@@ -92,6 +94,7 @@ impl ReadState {
             parts: BTreeMap::new(),
             status: None,
             above: None,
+            is_status_list: false,
             is_blocked_by_damage: false,
             fallback: Fallback::NotTried,
             is_ahead: false,
@@ -209,6 +212,7 @@ impl Group {
         let state = ReadState {
             status: matches!(operation, Operation::Status { .. } | Operation::List { .. }).then(BTreeMap::new),
             above,
+            is_status_list: matches!(operation, Operation::List { is_status: true, .. }),
             is_ahead: matches!(operation, Operation::ReadAhead { .. }),
             blank: matches!(operation, Operation::Blank { .. }).then(|| BlankCheck::new(self.next_seq)),
             result: matches!(operation, Operation::Confirm { .. }).then_some(Ok(Outcome::Confirmed)),
@@ -441,7 +445,11 @@ impl Group {
                 None => Operation::Read { range },
                 Some(_) => state
                     .above
-                    .map_or(Operation::Status { range }, |above| Operation::List { range, above }),
+                    .map_or(Operation::Status { range }, |above| Operation::List {
+                        range,
+                        above,
+                        is_status: state.is_status_list,
+                    }),
             };
             self.io.queued.push_back((state.op, operation));
         }

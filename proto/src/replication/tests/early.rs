@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::stories::{attached, is_served, range};
 use super::usual;
 use super::world::World;
-use crate::ids::{ChunkIndex, Layer};
+use crate::ids::{ChunkIndex, Layer, Version};
 use crate::message::Message;
 use crate::replication::{Notice, Operation, ReplicationLimits};
 use crate::units::BlockRange;
@@ -284,5 +284,31 @@ fn planted_early_io_bugs_are_detected() {
     for (story, planted) in stories {
         let is_found = std::panic::catch_unwind(|| story(ReplicationLimits { planted, ..usual() })).is_err();
         assert!(is_found, "{planted:?}");
+    }
+}
+
+#[test]
+fn block_status_reports_data_during_a_long_comparison_but_a_list_of_changes_waits() {
+    let mut world = attached(usual());
+    world.meta.down = true;
+    let h = take_over(&mut world, &[0, 1]);
+    let list = |range, is_status| Operation::List {
+        range,
+        above: Version::ZERO,
+        is_status,
+    };
+    let range = range(0, 4);
+    for (operation, is_answered) in [
+        (Operation::Status { range }, true),
+        (list(range, true), true),
+        (list(range, false), false),
+    ] {
+        world.last_status.clear();
+        world.submit_unseen(h, range, operation);
+        wait(&mut world, 4000);
+        assert_eq!(
+            (world.is_idle(h), world.last_status == [(4, true)]),
+            (is_answered, is_answered)
+        );
     }
 }

@@ -387,8 +387,8 @@ fn read_does_not_wait_for_a_hung_member_when_dirty_maps_have_overflowed() {
     }
 }
 
-#[test]
-fn read_during_a_repeated_comparison_waits_under_100_ms_for_a_hung_member() {
+/// Returns a world whose group is being compared again, and serves a read that awaits a hung member.
+fn in_repeated_comparison() -> World {
     let mut world = with_overflowed_maps(3, false, Planted::Nothing);
     world.read(0, range(1, 2));
     let is_read_sent = |world: &World| {
@@ -397,6 +397,19 @@ fn read_during_a_repeated_comparison_waits_under_100_ms_for_a_hung_member() {
     };
     world.run_until("the read is served early", is_read_sent);
     assert_eq!(world.status(0)[0].phase, GroupPhase::Reconciling);
+    world
+}
+
+#[test]
+fn block_status_does_not_wait_for_a_repeated_comparison() {
+    let mut world = in_repeated_comparison();
+    world.ask_status(0, range(20, 4));
+    assert_eq!(world.last_status, [(4, true)]);
+}
+
+#[test]
+fn read_during_a_repeated_comparison_waits_under_100_ms_for_a_hung_member() {
+    let mut world = in_repeated_comparison();
     let began = world.now;
     world.run_until("read", |world| world.is_idle(0));
     assert!(world.now.saturating_since(began) < Duration::from_millis(100));

@@ -305,6 +305,11 @@ impl World {
                 self.last_status.clone_from(runs);
                 "status"
             }
+            (Ok(Outcome::Listed(runs)), None) => {
+                let has_data = |(count, change): &(u32, BlockChange)| (*count, *change == BlockChange::Data);
+                self.last_status = runs.iter().map(has_data).collect();
+                "list"
+            }
             (Err(OpError::Fenced), _) => "fenced",
             (Err(OpError::NoSpace), Some(value)) => {
                 self.history.write_undone(value);

@@ -26,6 +26,7 @@ use cairn_proto::ids::{CommitSeq, GroupId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
+use cairn_proto::volume_report::VolumeReport;
 use cairn_storage_node::store::api::{DamagedMetadata, MetadataKind};
 use cairn_storage_node::testing::{MemoryDevice, Prng};
 use cairn_testkit::rng::Rng;
@@ -89,6 +90,8 @@ pub(super) struct BadDisk {
     pub(super) keeps_unnoticed_losses: bool,
     /// The contents that were corrupted on this disk when no other device had a copy.
     pub(super) last_copies: Vec<Content>,
+    /// The volumes that the disk listed before each time that it was reverted. `None` if its node was down.
+    pub(super) reverted_listings: Vec<Option<Vec<VolumeReport>>>,
 }
 
 impl BadDisk {
@@ -102,6 +105,7 @@ impl BadDisk {
             quiet_until: Time::ZERO,
             keeps_unnoticed_losses: false,
             last_copies: Vec::new(),
+            reverted_listings: Vec::new(),
         }
     }
 }
@@ -527,12 +531,19 @@ impl World {
     /// Cuts the power of the faulty disk's node, and restores an earlier image of the disk. Uses only an image whose
     /// last commit is older than the one that the metadata servers have recorded, so that they can detect the loss.
     pub(super) fn revert_disk(&mut self) {
-        let node = self.victim();
         let known = self.known_commit();
         let skipped = *self.bad_disk.rng.pick(&[0, 0, 1, 3]);
         let mut images = self.bad_disk.images.iter().rev().skip(skipped);
         let is_old = |image: &&MemoryDevice| self.recovered_commit((*image).clone()).is_some_and(|it| it < known);
         let image = images.find(is_old).filter(|_| !self.bad_disk.is_spared).cloned();
+        self.restart_bad_disk_from(image);
+    }
+
+    /// Cuts the power of the faulty disk's node, and schedules its restart. The disk returns as `image`, if given.
+    pub(super) fn restart_bad_disk_from(&mut self, image: Option<MemoryDevice>) {
+        let node = self.victim();
+        let known = self.known_commit();
+        let listing = self.listing(node).map(|(_, volumes)| volumes);
         self.kill(Process::Node(node), true);
         let pause = self.span();
         self.later(pause, Strike::Restart(Process::Node(node)));
@@ -544,6 +555,7 @@ impl World {
             self.disks[usize::from(node)].revert(self.schedule.now(), image);
             self.bad_disk.reverted_after_losses = Some(self.recoveries.lost_states.len());
             self.bad_disk.images.clear();
+            self.bad_disk.reverted_listings.push(listing);
             self.recoveries.seen.listings.remove(&self.setup.device(node));
         }
     }

@@ -121,6 +121,15 @@ excuses! {
             quote: "A guest that was granted access by an old server can get I/O errors",
         },
     };
+    GROWTH_REVERTED = Excuse {
+        name: "growth-reverted",
+        what: "a write to a group that a growth has added, of which one device too few of the older groups knows",
+        when: "while the faulty disk, which knew of the group before it was reverted, has not learned of it again",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "A recovery of lost metadata [accepts stale devices]",
+        },
+    };
     SNAPSHOT_REVERTED = Excuse {
         name: "snapshot-reverted",
         what: "a snapshot that a recovery loses, because one of its devices was reverted and all others are absent",

@@ -19,7 +19,11 @@ pub(in crate::sim) fn written_cluster(replicas: u8, planted: Planted) -> Result<
     written_cluster_with(replicas, planted, |_| {})
 }
 
-fn written_cluster_with(replicas: u8, planted: Planted, adjust: impl Fn(&mut Options)) -> Result<World, Violation> {
+pub(in crate::sim) fn written_cluster_with(
+    replicas: u8,
+    planted: Planted,
+    adjust: impl Fn(&mut Options),
+) -> Result<World, Violation> {
     let mut options = Options {
         metas: 1,
         nodes: replicas + 1,

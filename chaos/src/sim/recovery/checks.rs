@@ -18,7 +18,7 @@ use cairn_proto::volume_report::VolumeReport;
 
 use crate::checker::history::{End, Op, OpKind, OpNumber, Violation};
 use crate::sim::actors::Actor;
-use crate::sim::excuses::MEMBER_DESTROYED;
+use crate::sim::excuses::{GROWTH_REVERTED, MEMBER_DESTROYED};
 use crate::sim::process::Process;
 use crate::sim::world::World;
 
@@ -387,7 +387,14 @@ impl World {
         });
         // If a growth has added this group, devices of an older group must know of it too, or a recovery would not look
         // for it (rule G3).
-        let older = || count(&|found| describes(found, 0) && found.groups.iter().any(|(of, _)| *of < index));
+        let announces = |found: &VolumeReport| describes(found, 0) && found.groups.iter().any(|(of, _)| *of < index);
+        let has_forgotten = || {
+            let mut earlier = self.bad_disk.reverted_listings.iter();
+            let knew = earlier.any(|all| all.as_ref().is_none_or(|all| all.iter().any(announces)));
+            knew && self
+                .listing(self.victim())
+                .is_some_and(|(_, all)| !all.iter().any(announces))
+        };
         // The group is announced only once, and a member that knew of it may have lost its disk since. Such a member
         // can't be among the `S(I)` that a recovery must hear (rule M7), so it hides the group no more than one that
         // knows of it.
@@ -407,9 +414,13 @@ impl World {
         // A member may have responded just before it lost its disk, which its holder can't know.
         let members = self.recoveries.seen.last_in_sync(id).into_iter().flatten();
         let gone = members.filter(|it| self.setup.node_of(it).is_none()).count();
+        let is_announced = || {
+            let known = count(&announces) + replaced();
+            known >= needed || self.excused.by(GROWTH_REVERTED, known + 1 == needed && has_forgotten())
+        };
         let words = if own < needed && !self.excused.by(MEMBER_DESTROYED, own + gone >= needed) {
             format!("only {own} devices have epoch {epoch} and the size for this: {op}")
-        } else if index.0 >= volume.layout.stripes() && older() + replaced() < needed {
+        } else if index.0 >= volume.layout.stripes() && !is_announced() {
             format!("too few devices of older groups know of group {index}: {op}")
         } else {
             return Ok(());

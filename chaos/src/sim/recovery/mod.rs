@@ -688,3 +688,5 @@ impl World {
 
 #[cfg(test)]
 mod last_copy_tests;
+#[cfg(test)]
+mod reverted_growth_tests;

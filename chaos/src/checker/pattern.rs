@@ -27,7 +27,7 @@ pub struct Content {
     pub volume: VolumeId,
     /// Block number within the volume.
     pub block: u64,
-    /// The writers of the non-zero sectors.
+    /// The writers of the non-zero sectors. There is at least one: a block of zeroes can't be decoded.
     pub writers: BTreeSet<Writer>,
     /// Whether each sector is zeroes. Zeroes do not identify their writer.
     pub zeroes: [bool; SECTORS_PER_BLOCK],

@@ -211,8 +211,7 @@ impl History {
                 && self.images.all[restore.image.0].answered.0 < window.end
                 && self.image_may_contain(restore.image, content)
         };
-        // A block of zeroes has no writer that could date it.
-        (content.volume == volume && (content.writers.is_empty() || content.writers.iter().any(is_written)))
+        (content.volume == volume && content.writers.iter().any(is_written))
             || self.restores_of(volume).any(is_inherited)
     }
 

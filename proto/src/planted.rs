@@ -371,12 +371,16 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     ErrorNotCommitted = ("error-not-committed", "meta"),
     /// Planted bug: a client does not report that a guest's write has failed for lack of space (rule E1).
     SpaceErrorUnreported = ("space-error-unreported", "client"),
+    /// Planted bug: a client continues after a metadata recovery has missed its acknowledged writes (rule M14).
+    MissedWritesIgnored = ("missed-writes-ignored", "client"),
     /// Planted bug: a client reports a blocked guest only once, so the leader lets the report expire (promise 9).
     WaitReportedOnce = ("wait-reported-once", "client"),
     /// Planted bug: after a metadata recovery, new volume ids continue directly from the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// Planted bug: a metadata recovery serves a half-overwritten volume without its import (rule M12).
     ImportNotRecovered = ("import-not-recovered", "meta"),
+    /// Planted bug: a replica of an added group that a metadata recovery has missed is not kept (rule M5).
+    MissedGroupDropped = ("missed-group-dropped", "meta"),
     /// Planted bug: a metadata recovery does not report the protection that a volume has lost (rule M13).
     LossesNotReported = ("losses-not-reported", "meta"),
     /// Planted bug: after a metadata recovery, fencing tokens continue directly from the highest known one, so one may

@@ -122,6 +122,8 @@ const HIDDEN: &[Planted] = &[
     Planted::ProbeKeepsQuorum,
     Planted::ImportNotRecovered,
     Planted::LossesNotReported,
+    Planted::MissedGroupDropped,
+    Planted::MissedWritesIgnored,
 ];
 
 /// Returns the scenarios in which a bug shows best.

@@ -38,6 +38,9 @@ impl ClientCore {
     fn leave_phase(&mut self, handle: VolumeHandle, former: Phase) {
         match former {
             Phase::Attached(attachment) => {
+                if let Some(volume) = self.volumes.get_mut(&handle) {
+                    volume.written_configs.add(&attachment.coordinator);
+                }
                 self.leave_devices(handle, &attachment.devices);
                 self.release_ruling(handle, false);
             }
@@ -176,6 +179,16 @@ impl ClientCore {
     ) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        if let Some(group) = volume.written_configs.missed_by(&groups)
+            && !self.config.limits.replication.planted.is(Planted::MissedWritesIgnored)
+        {
+            let why = format!(
+                "the metadata was recovered without the devices that have this host's latest writes to group {group}, \
+                 so the volume has older data. Stop the guest, bring those devices online, and see `cairn meta recover \
+                 status`"
+            );
+            return self.handle_refusal(handle, why);
+        }
         // The metadata servers know of the size that this client has seen, so a smaller size now means a rollback.
         if lineage.views.extent_bytes >= volume.layer.size() {
             volume.layer.shrink(described.size.0);

@@ -1,7 +1,7 @@
 //! The client core's state for one open volume: its data path, its attachment phase, and the progress of closing it.
 
 use cairn_proto::collections::Map;
-use cairn_proto::replication::{Coordinator, SeenCommits, VolumeSettings};
+use cairn_proto::replication::{Coordinator, SeenCommits, VolumeSettings, WrittenConfigs};
 use cairn_proto::time::{Time, earliest};
 
 use super::api::{AttachmentPhase, VolumeDescription, VolumeHandle, VolumeStatus};
@@ -28,6 +28,8 @@ pub(super) struct Volume {
     pub(super) is_repair: bool,
     /// The commits that the previous attachment has seen of its devices, until the next one takes them over.
     pub(super) seen_commits: SeenCommits,
+    /// The configurations under which earlier attachments have acknowledged writes (rule M14).
+    pub(super) written_configs: WrittenConfigs,
     /// Whether all operations so far were reads that must not take write access away from another client.
     pub(super) only_probes: bool,
     /// Whether the attachment has found that this process was reverted, and is about to be fenced (rule FD15).
@@ -82,6 +84,7 @@ impl Volume {
             round_trip: None,
             is_repair: false,
             seen_commits: SeenCommits::default(),
+            written_configs: WrittenConfigs::default(),
             only_probes: true,
             is_memory_reverted: false,
             guest_writes: Map::default(),

@@ -39,13 +39,23 @@ pub struct Provenance {
     /// each disaster recovery of the metadata.
     pub incarnation: ClusterIncarnation,
     /// Configuration epoch that the group's first metadata recovery found on the devices; 0 if there was no recovery.
+    /// It is [`NOT_FOUND`](Self::NOT_FOUND) if the group was added after a recovery.
     pub found: Epoch,
     /// True if an operator has accepted that writes may have been lost in a recovery.
     pub loss_accepted: bool,
 }
 
 impl Provenance {
-    /// Returns true if the group has been through a metadata recovery.
+    /// The value of `found` for a group that was added to its volume after a metadata recovery. The recovery may have
+    /// missed an earlier group with the same index, whose replicas are on late devices.
+    pub const NOT_FOUND: Epoch = Epoch(u64::MAX);
+
+    /// Returns true if the recovery did not see the configuration with `epoch`, which is from before the recovery.
+    pub fn has_missed(&self, epoch: Epoch) -> bool {
+        self.found == Self::NOT_FOUND || epoch > self.found
+    }
+
+    /// Returns true if the group's volume has been through a metadata recovery.
     pub fn is_recovered(&self) -> bool {
         self.found.0 != 0
     }

@@ -20,6 +20,7 @@ pub use api::{
 pub use attachment::Coordinator;
 pub use attachment::members::SeenCommits;
 pub use attachment::pace::{GuestLoad, OpStats, Pace, SMALL_BLOCKS_MAX};
+pub use attachment::written::WrittenConfigs;
 pub use config::{Grant, GroupConfig, Move, Provenance, VolumeSettings};
 pub use hedging::{ConnectionTimes, HedgeBudget, ResponseTimes};
 pub use limits::ReplicationLimits;

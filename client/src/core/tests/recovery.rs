@@ -99,8 +99,12 @@ impl Bench {
     }
 
     fn finish_recovery(&mut self) {
+        self.finish_recovery_as(NEW);
+    }
+
+    fn finish_recovery_as(&mut self, incarnation: ClusterIncarnation) {
         for config in &mut self.configs {
-            (config.origin.incarnation, config.epoch) = (NEW, Epoch(config.epoch.0 + 1000));
+            (config.origin.incarnation, config.epoch) = (incarnation, Epoch(config.epoch.0 + 1000));
         }
         (self.metadata.error, self.metadata.revision) = (None, self.metadata.revision + 1000);
         self.pass(A_WHILE);
@@ -443,4 +447,28 @@ fn block_device_does_not_repeat_open_writes_after_its_memory_was_reverted() {
     assert!(matches!(bench.replies[&OpId(2)], Err(VolumeError::Fenced)));
     let has_logged = |text: &str| bench.words.iter().any(|line| line.contains(text));
     assert!(has_logged("snapshot with memory") && !has_logged("newer attachment"));
+}
+
+#[test]
+fn renewal_fails_the_volume_only_if_a_recovery_has_missed_the_members_that_have_its_writes() {
+    for has_same_members in [true, false] {
+        let mut bench = Bench::with_bug(Planted::Nothing);
+        bench.configs[0].epoch = Epoch(2);
+        bench.advise();
+        bench.write(2, 0);
+        assert!(bench.has_done(2));
+        bench.begin_recovery();
+        bench.configs[0].origin.found = Epoch(1);
+        if has_same_members {
+            bench.finish_recovery();
+        }
+        // Other members make the holder renew its generation.
+        bench.configs[0].in_sync.pop();
+        bench.finish_recovery_as(ClusterIncarnation(NEW.0 + 1));
+        bench.advise();
+        bench.read(3, 0);
+        bench.pass(A_WHILE);
+        let is_refused = matches!(bench.replies[&OpId(3)], Err(VolumeError::Gone(_)));
+        assert_eq!(is_refused, !has_same_members, "{:?}", bench.replies[&OpId(3)]);
+    }
 }

@@ -32,7 +32,7 @@ impl Observations {
         self.usage.record_listed(state, id, device);
         if !state.may_drop_replica(id, device, last) {
             self.note_crowded_out(state, id, device);
-            return state.is_deleted(id.volume);
+            return state.is_deleted(id.volume) || state.is_discarded_group(id, device, last);
         }
         let has_config = self.quorum_has_config(state, id);
         if !self.may_have_lost(state, id, device, now) {

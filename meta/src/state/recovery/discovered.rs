@@ -93,11 +93,12 @@ impl ReportedConfig {
     }
 
     /// Returns whether a replica that last knew this configuration may have writes that its group lost in a metadata
-    /// recovery (rule M5). That is so if the replica did not take part in the recovery, and either has a higher epoch
-    /// than the recovery found, or the recovery accepted data loss. `origin` describes how the group was recovered.
+    /// recovery (rule M5). That is so if the replica did not take part in the recovery, and either has a
+    /// configuration that the recovery has missed, or the recovery accepted data loss. `origin` describes how the group
+    /// was recovered.
     pub(super) fn may_be_newer_than(&self, origin: &Provenance) -> bool {
         let missed_recovery = origin.is_recovered() && self.incarnation < origin.incarnation;
-        missed_recovery && (self.epoch > origin.found || origin.loss_accepted)
+        missed_recovery && (origin.has_missed(self.epoch) || origin.loss_accepted)
     }
 }
 

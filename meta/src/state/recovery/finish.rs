@@ -456,6 +456,13 @@ impl State {
             }
             self.put_group(group_id, group);
         }
+        // A device can have a replica of an added group without the descriptor that has the larger size.
+        let missed = found.groups.range(GroupIndex(self.volumes[&id].group_count())..);
+        for device in missed.flat_map(|(_, group)| group.copies.keys()) {
+            if self.keeps_missed_groups() {
+                self.keep_newer(time_ms, id, *device);
+            }
+        }
         self.cancel_unconfirmed_lowering(time_ms, id);
         self.verify_after_lost_raise(id);
         self.releases += 1;

@@ -2,7 +2,8 @@
 
 use cairn_proto::guests::{Claim, ClaimKind};
 use cairn_proto::ids::*;
-use cairn_proto::limits::LOST_GUESTS_MAX;
+use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, LOST_GUESTS_MAX};
+use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::volume_report::VolumeReport;
 
@@ -23,14 +24,36 @@ impl State {
                         && (ReportedConfig::of(config).may_be_newer_than(&group.origin)
                             || self.may_have_forgotten_late_writes(id, &device))
                 }
-                // The recovery has missed a resize that added this group. Such a group can have data only if a loss was
-                // accepted (rule G3).
-                None => self.groups_of(volume).any(|(_, group)| group.origin.loss_accepted),
+                None => self.keeps_missed_groups(),
             }
         };
         if report.groups.iter().any(is_newer) {
             self.keep_newer(time_ms, volume, device);
         }
+    }
+
+    /// Whether a replica is kept if the recovery has missed the resize that added its group. Rule G3 makes it likely
+    /// that such a group is empty, but the device that knew of the resize may have been reverted since.
+    pub(in crate::state) fn keeps_missed_groups(&self) -> bool {
+        !self.planted.is(Planted::MissedGroupDropped)
+    }
+
+    /// Whether the replica on `device` belongs to a group that a recovery has missed, and an operator has discarded it.
+    /// It must go, or a later resize would take it for an empty replica of the new group `id`. `last` is the epoch of
+    /// its configuration.
+    pub(crate) fn is_discarded_group(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
+        let is_kept = self
+            .recovery
+            .newer
+            .get(&id.volume)
+            .is_some_and(|it| it.contains(device));
+        // A deposed leader may not know of a recent resize, but the groups of that begin at `first_epoch`.
+        let is_missed = !self.groups.contains_key(&id)
+            && self.first_origin(id.volume).is_recovered()
+            && last < self.first_epoch(id.volume);
+        // An inventory lists a volume's fencing token under an index that no group has.
+        let is_replica = id.index.0 < GROUPS_PER_VOLUME_MAX;
+        is_replica && is_missed && !is_kept && !self.awaits_replica_report(device)
     }
 
     /// Whether the replica of group `id` on `device`, which is no member, may have been kept for its lost or discarded
@@ -134,17 +157,16 @@ impl State {
         volume.revise_urgently();
         let added = (known..volume.group_count()).map(GroupIndex);
         self.reindex_volume(report.volume);
-        // These groups were never written (rule G3), so any devices will do. Reuse those of group 0, because a
-        // placement could fail.
+        // Reuse the devices of group 0, because a placement could fail. The lost groups are empty (rule G3), unless a
+        // disk was reverted. Their replicas are then kept (rule M5), and the holder stops (rule M14).
         let id = |index| GroupId {
             volume: report.volume,
             index,
         };
         let first = self.groups[&id(GroupIndex(0))].clone();
-        let after_loss = Some(self.first_origin(report.volume)).filter(|origin| origin.loss_accepted);
         let group = Group {
             epoch: self.first_epoch(report.volume),
-            origin: after_loss.unwrap_or(first.origin),
+            origin: self.first_origin(report.volume),
             ..first
         };
         added.for_each(|index| self.put_group(id(index), group.clone()));

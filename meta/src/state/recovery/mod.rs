@@ -1,5 +1,5 @@
 //! Recovers lost metadata from the devices, the holders and an optional backup. `proto/RULES.md` has the rules M1 to
-//! M13, each with the data loss that it prevents.
+//! M14, each with the data loss that it prevents.
 //!
 //! [`State::recover`] takes every volume out of service and turns it into a [`DiscoveredVolume`] record. Devices and
 //! holders then report what they know (`report.rs`). Finally the operator puts the volumes back into service
@@ -14,6 +14,8 @@ mod descriptor;
 mod discovered;
 mod fields;
 mod finish;
+#[cfg(test)]
+mod growth_tests;
 #[cfg(test)]
 mod guest_tests;
 mod history;

@@ -23,14 +23,14 @@ use crate::state::samples::{Sample, SchemaFacts};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 use crate::state::volumes::trash::tests::{retain, trash};
 
-const V: VolumeId = VolumeId(1);
+pub(super) const V: VolumeId = VolumeId(1);
 const GROUP: GroupId = GroupId {
     volume: V,
     index: GroupIndex(0),
 };
 
 /// Volume `v` on devices 1 to 3, attached once. Device 4 is empty.
-fn cluster() -> Fixture {
+pub(super) fn cluster() -> Fixture {
     let mut old = Fixture::new(3);
     old.apply(create("v", GIB)).unwrap();
     old.apply(attach("v", 1, false)).unwrap();
@@ -73,7 +73,7 @@ pub(crate) fn holding(client: u8, volume: &VolumeReport) -> NoteHolding {
 
 impl Fixture {
     /// What a member of the volume's groups holds now.
-    fn replica(&self, volume: VolumeId) -> VolumeReport {
+    pub(super) fn replica(&self, volume: VolumeId) -> VolumeReport {
         VolumeReport {
             volume,
             sealed: self.0.volumes[&volume].generation,
@@ -105,7 +105,7 @@ impl Fixture {
         assert_eq!(State::decode(&self.0.encode()).as_ref(), Ok(&self.0));
     }
 
-    fn grow(&mut self, size_bytes: u64) {
+    pub(super) fn grow(&mut self, size_bytes: u64) {
         self.apply(GrowVolume {
             force: true,
             volume: by_name("v"),
@@ -172,25 +172,6 @@ fn grown_volume_needs_all_groups_reported_and_a_late_holder_restores_a_lost_resi
         Vec::from_iter(new.0.groups_of(V).map(|(_, group)| group.epoch)),
         [Epoch(1001); 3]
     );
-}
-
-#[test]
-fn late_replica_from_a_lost_resize_is_kept_when_the_volume_grows_again() {
-    let mut old = cluster();
-    let small = old.replica(V);
-    old.grow(96 * GIB);
-    let mut new = recovered(&State::default(), 10);
-    new.hear(&[1], &[&small]);
-    new.hear(&[4, 5, 6], &[]);
-    new.apply(finish(&[2, 3], &[V])).unwrap();
-    new.hear(&[2], &[&old.replica(V)]);
-    new.grow(96 * GIB);
-    let added = GroupId {
-        volume: V,
-        index: GroupIndex(1),
-    };
-    assert!(!new.0.groups[&added].has(&device(2)));
-    assert!(!new.0.may_drop_replica(added, &device(2), Epoch(1)));
 }
 
 #[test]

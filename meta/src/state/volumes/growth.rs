@@ -69,15 +69,16 @@ impl State {
             .fold(Epoch(1), Epoch::max)
     }
 
-    /// Returns the `Provenance` for a replica group that is added when `volume` grows. If a metadata recovery accepted
-    /// data loss in another group of the volume, the new group inherits that flag. The recovery may have missed a whole
-    /// group with the new group's index, and a device that returns late with that group's data keeps it only while the
-    /// flag is set (rule M5).
+    /// Returns the `Provenance` for a replica group that is added when `volume` grows. If the volume has been through a
+    /// metadata recovery, that may have missed a whole group with the new group's index. A device that returns late
+    /// with that group's data must keep it (rule M5).
     pub(in crate::state) fn first_origin(&self, volume: VolumeId) -> Provenance {
-        let mut origins = self.groups_of(volume).map(|(_, group)| group.origin);
+        let origins = || self.groups_of(volume).map(|(_, group)| group.origin);
+        let is_recovered = origins().any(|origin| origin.is_recovered()) && self.keeps_missed_groups();
         Provenance {
             incarnation: self.incarnation,
-            ..origins.find(|origin| origin.loss_accepted).unwrap_or_default()
+            found: if is_recovered { Provenance::NOT_FOUND } else { Epoch(0) },
+            loss_accepted: origins().any(|origin| origin.loss_accepted),
         }
     }
 
@@ -112,8 +113,13 @@ impl State {
             ..volume.clone()
         };
         // A device that keeps a newer replica from before a recovery may have data in a new group, so it is not in sync
-        // with empty replicas.
-        let keeping = self.recovery.newer.get(&id).into_iter().flatten();
+        // with empty replicas. The same holds for a device that has not reported its replicas yet.
+        let is_recovered = self.first_origin(id).is_recovered();
+        let unreported = self
+            .devices
+            .keys()
+            .filter(|it| is_recovered && self.awaits_replica_report(it));
+        let keeping = self.recovery.newer.get(&id).into_iter().flatten().chain(unreported);
         let unresponsive = Vec::from_iter(unresponsive.iter().chain(keeping).copied());
         let placed =
             Placer::new(self, Some(id), volume, medium, &unresponsive).place_from(&grown, volume.group_count())?;

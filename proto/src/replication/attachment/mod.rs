@@ -22,6 +22,7 @@ pub(crate) mod read_load;
 mod release;
 pub(crate) mod requests;
 mod views;
+pub(crate) mod written;
 
 use self::attempt::Attempts;
 use self::context::Context;

@@ -3,15 +3,20 @@
 //! configuration from a metadata recovery (rule 66).
 
 use super::{Group, Slot, SlotMask, Step};
-use crate::ids::Version;
+use crate::ids::{Epoch, Version};
 use crate::replication::api::Action;
 use crate::replication::attachment::context::Context;
-use crate::replication::config::GroupConfig;
+use crate::replication::config::{GroupConfig, Provenance};
 
 impl Group {
     /// Returns the group's committed configuration.
     pub(crate) fn config(&self) -> &GroupConfig {
         &self.config
+    }
+
+    /// Returns the epoch and the provenance of the configuration under which the last write was acknowledged, if any.
+    pub(crate) fn last_written(&self) -> Option<(Epoch, Provenance)> {
+        self.last_written
     }
 
     /// Adopts a new signature for the unchanged committed configuration, as issued after a rotation of the root key.

@@ -71,8 +71,8 @@ use self::wait::WaitState;
 use self::write::{Waiter, WriteState};
 use super::api::{GroupPhase, OpError, OpToken, Operation, Outcome, Renewal};
 use super::attachment::context::Context;
-use super::config::{GroupConfig, VolumeSettings};
-use crate::ids::{DeviceId, GroupIndex, Layer, Version};
+use super::config::{GroupConfig, Provenance, VolumeSettings};
+use crate::ids::{DeviceId, Epoch, GroupIndex, Layer, Version};
 use crate::table::{Key, Table};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -128,6 +128,8 @@ pub(crate) struct Group {
     change_paused: Time,
     /// Sequence number to assign to the group's next write.
     next_seq: u64,
+    /// The epoch and the provenance of the configuration under which the last write was acknowledged.
+    last_written: Option<(Epoch, Provenance)>,
     /// Write sequence numbers reserved within the last snapshot's range. If a write that belongs to that snapshot fails
     /// for lack of space, the write that restores the old content uses one, so that it belongs to the snapshot too.
     below_cut: Range<u64>,
@@ -183,6 +185,7 @@ impl Group {
             startup: StartupState::default(),
             io: Io::default(),
             next_seq: 1,
+            last_written: None,
             below_cut: 0..0,
             flatten: Flatten::default(),
             lost: LostBlocks::new(),

@@ -375,6 +375,7 @@ impl Group {
         let has_held_up_change = !std::mem::replace(&mut write.hides_missed_write, SlotMask::NONE).is_empty();
         let missed = write.unsent.or(write.refused);
         let pending = write.pending;
+        self.last_written = Some((self.config.epoch, self.config.origin));
         self.close_write(range);
         self.lost.remove(layer, range);
         if !self.phase.is_serving() {

@@ -89,7 +89,8 @@ pub(super) struct Refresh {
     /// Id of the refresh request in flight, if any.
     pub(super) request: Option<MetaRequestId>,
     pub(super) is_wanted: bool,
-    /// Whether a write waits for the forecast of free space in the next response.
+    /// Whether something waits for the next response: a write for its forecast of free space, or the held responses of
+    /// a device for the proof that the volume exists.
     pub(super) is_urgent: bool,
     /// Time at which the last refresh request was sent.
     pub(super) requested_at: Option<Time>,
@@ -203,7 +204,11 @@ impl Attachment {
         match self.held_responses.classify(device, response) {
             Verdict::Deliver(response) => self.coordinator.handle(now, response),
             // The response to a refresh sent earlier would not prove that the volume still exists, so issue a new one.
-            Verdict::HoldAndVerify => (self.refresh.request, self.refresh.is_wanted) = (None, true),
+            // The device looks unresponsive meanwhile, so the usual interval could have it ejected again and again.
+            Verdict::HoldAndVerify => {
+                let refresh = &mut self.refresh;
+                (refresh.request, refresh.is_wanted, refresh.is_urgent) = (None, true, true);
+            }
             Verdict::Hold => {}
         }
     }

@@ -72,6 +72,20 @@ fn replica_is_recreated_once_meta_confirms_volume_exists() {
 }
 
 #[test]
+fn held_responses_do_not_wait_for_the_refresh_interval() {
+    let mut bench = Bench::new();
+    bench.write(1, 0);
+    // The second loss follows the refresh for the first one closely.
+    for (op, number) in [(2, 3), (3, 2)] {
+        bench.drop_replica(number);
+        bench.write(op, 0);
+        let refreshes = |bench: &Bench| bench.asked.iter().filter(|call| **call == MetaCall::Refresh).count();
+        bench.pass(CoreLimits::DEFAULT.refresh_interval / 8);
+        assert_eq!(refreshes(&bench) as u64, op - 1);
+    }
+}
+
+#[test]
 fn volume_unknown_to_meta_but_present_on_devices_is_still_served() {
     let mut bench = Bench::new();
     bench.write(1, 0);

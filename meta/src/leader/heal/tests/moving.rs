@@ -5,7 +5,10 @@ use cairn_proto::replication::{GroupWait, WaitCause};
 use super::*;
 use crate::leader::heal::condition::{HealthEvaluator, RepairState};
 use crate::state::Refusal;
-use crate::state::command::VolumeSettings;
+use crate::state::command::{MoveMember, VolumeSettings};
+use crate::state::model::MovePurpose;
+use crate::state::replicas::redundancy::ConfirmQuorum;
+use crate::state::replicas::redundancy::tests::{create_with, set};
 
 fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
     let command = DrainNode {
@@ -321,6 +324,39 @@ fn move_within_a_host_stays_open_while_its_two_devices_are_the_only_members() {
     story.detach(true);
     story.pass_with(None, 5);
     assert!(story.view.tasks.contains_key(&VolumeId(1)));
+}
+
+#[test]
+fn volume_gains_a_replica_while_the_source_of_a_move_is_needed_for_its_new_quorum() {
+    let mut story = Story::of(create_with(2));
+    assert_eq!(story.group().in_sync, [device(1), device(2)]);
+    put_on_one_host(&mut story, "a", [2, 4]);
+    story.attach(1, false);
+    let (volume, epoch) = (VolumeId(1), story.group().epoch);
+    let start_move = MoveMember {
+        volume,
+        index: GroupIndex(0),
+        epoch,
+        from: device(2),
+        to: device(4),
+        purpose: MovePurpose::Safety,
+        cause: String::new(),
+    };
+    story.fixture.apply(start_move).unwrap();
+    story.fixture.apply(set(4)).unwrap();
+    let record = &story.fixture.0.volumes()[&volume];
+    let confirmation = ConfirmQuorum {
+        volume: by_name("v"),
+        generation: record.generation,
+        revision: record.revision,
+        is_damaged: false,
+    };
+    story.fixture.apply(confirmation).unwrap();
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    assert!(story.group().moving.is_some(), "the quorum of three needs the source");
+    story.pass_with(None, 5);
+    assert_eq!(story.group().rebuilding.len(), 1, "{:?}", story.group());
 }
 
 #[test]

@@ -471,7 +471,9 @@ impl Group {
     /// Returns true if `volume` is getting more replicas, and this group is ready for a device that it still lacks.
     pub(crate) fn lacks_member(&self, volume: &Volume) -> bool {
         let listed = self.in_sync.len() + self.joining.len() + self.stale.len();
-        listed < usize::from(volume.desired_replicas()) && self.moving.is_none()
+        // The source of a move whose target is in sync may be able to leave only when there is another member.
+        let is_copying = self.moving.as_ref().is_some_and(|it| !self.in_sync.contains(&it.to));
+        listed < usize::from(volume.desired_replicas()) && !is_copying
     }
 }
 

@@ -210,6 +210,15 @@ excuses! {
             quote: "If one fails then, writes wait until it is ejected",
         },
     };
+    SLOW_WITH_SINGLE_ORIGIN = Excuse {
+        name: "slow-with-single-origin",
+        what: "an operation that reads a block of a clone, or waits behind one that does, if an origin has one replica",
+        when: "in a seed with only one faulty node, once that origin was to have a single replica",
+        reason: Reason::Guide {
+            page: "operate/troubleshooting.md",
+            quote: "Reads of blocks that the clone has not written are blocked.",
+        },
+    };
     SLOW_UNTIL_RECONNECT = Excuse {
         name: "slow-until-reconnect",
         what: "an operation that waits, in a volume of which a lasting partition left its client two replicas short",

@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    fn request_redundancy(&mut self, volume: usize, target: Redundancy) -> Result<(), Violation> {
+    pub(super) fn request_redundancy(&mut self, volume: usize, target: Redundancy) -> Result<(), Violation> {
         let created = &mut self.volumes[volume].created;
         let id = created.id;
         let highest = self

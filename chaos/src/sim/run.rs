@@ -16,6 +16,7 @@ use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
 use super::excuses::{
     GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_UNTIL_EJECTION, SLOW_UNTIL_RECONNECT, SLOW_WITH_ONE_FAULT,
+    SLOW_WITH_SINGLE_ORIGIN,
 };
 use super::guest::Plan;
 use super::options::Options;
@@ -24,7 +25,8 @@ use super::qos::QosLoad;
 use super::swarm::{Draw, Overrides};
 use super::trace::{Keep, Trace};
 use super::world::{Event, SessionPhase, Slot, World};
-use crate::checker::history::{Checked, Op, Violation};
+use crate::checker::history::{Checked, Op, OpKind, Violation};
+use crate::checker::pattern::SECTORS_PER_BLOCK;
 
 /// Virtual time in which the cluster must start and create its volumes.
 const SET_UP_BOUND: Duration = Duration::from_secs(60);
@@ -586,8 +588,30 @@ impl World {
         Some(longest)
     }
 
+    /// Whether `op`, which ends at `end`, may wait for an origin whose only replica is on the faulty node. A write of
+    /// whole blocks reads nothing from the origin, but waits for an earlier operation on the same blocks that does.
+    fn may_await_single_origin(&self, op: &Op, end: Time) -> bool {
+        let has_one_replica = |id: &VolumeId| {
+            let initial = self.volumes[self.index_of(*id)].created.volume.redundancy();
+            let all = self.changes.redundancies_until(*id, end).unwrap_or(vec![initial]);
+            all.iter().any(|it| it.replicas == 1)
+        };
+        let reads_origin = |it: &Op| {
+            let per_block = SECTORS_PER_BLOCK as u64;
+            let is_partial = !it.sector.is_multiple_of(per_block) || !it.sectors.is_multiple_of(per_block);
+            is_partial || !matches!(it.kind, OpKind::Write | OpKind::Zero)
+        };
+        let is_ahead = |it: &Op| {
+            let is_open = it.ended.as_ref().is_none_or(|(at, ..)| *at > op.called.0);
+            let overlaps = it.blocks().any(|block| op.blocks().contains(&block));
+            it.volume == op.volume && it.number <= op.number && is_open && overlaps
+        };
+        self.history.line_of(op.volume)[1..].iter().any(has_one_replica)
+            && self.history.ops().iter().any(|it| is_ahead(it) && reads_origin(it))
+    }
+
     /// Checks that no operation has waited for long, in a seed in which only one node is ever at fault.
-    fn check_waits(&mut self) -> Result<(), Violation> {
+    pub(super) fn check_waits(&mut self) -> Result<(), Violation> {
         if !self.options.single_fault {
             return Ok(());
         }
@@ -614,7 +638,10 @@ impl World {
                     .by(SLOW_UNTIL_EJECTION, bound > WAIT_BOUND && span <= bound)
                 || self
                     .excused
-                    .by(SLOW_UNTIL_RECONNECT, self.awaits_reconnect(op, end, usual));
+                    .by(SLOW_UNTIL_RECONNECT, self.awaits_reconnect(op, end, usual))
+                || self
+                    .excused
+                    .by(SLOW_WITH_SINGLE_ORIGIN, self.may_await_single_origin(op, end));
             (!is_excused).then_some((span, op.number))
         };
         let Some((span, number)) = self.history.ops().iter().filter_map(waited).max() else {

@@ -222,7 +222,7 @@ impl World {
         Some(self.order(Order::Job(JobRequest::RollBack(rollback)), sources))
     }
 
-    fn clone_one(&mut self) -> Option<Result<(), Violation>> {
+    pub(super) fn clone_one(&mut self) -> Option<Result<(), Violation>> {
         let is_allowed = !self.users.is_careful && self.options.volumes.len() < VOLUMES_MAX;
         let at = self.any_snapshot(|it| !it.may_vanish).filter(|_| is_allowed)?;
         // Sometimes make the clone much larger than its origin, so that it has a different layout of groups.

@@ -10,6 +10,8 @@ mod deeds;
 mod hosts;
 mod locks;
 mod readers;
+#[cfg(test)]
+mod single_origin_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

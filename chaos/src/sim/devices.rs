@@ -179,7 +179,7 @@ impl World {
         self.run_until(DEAD_AFTER, is_set).map(drop)
     }
 
-    fn try_command(&mut self, command: Command) -> Result<(), Violation> {
+    pub(super) fn try_command(&mut self, command: Command) -> Result<(), Violation> {
         self.deliver(
             Process::Operator,
             Input::Operator(operator::OperatorRequest::Try(Box::new(command))),

@@ -170,7 +170,10 @@ impl World {
         }
         let (id, client) = self.sessions.iter().find_map(|session| {
             let id = self.volumes[session.volume].created.id;
-            let holds = session.generation == Some(state.volumes().get(&id)?.generation);
+            let volume = state.volumes().get(&id)?;
+            // An evicted guest keeps its generation until a repair worker fences it. Its client then has no paths.
+            let is_evicted = volume.history.evicted == Some(volume.guests.turn);
+            let holds = session.generation == Some(volume.generation) && !is_evicted;
             (holds && session.phase == SessionPhase::Open).then_some((id, session.client))
         })?;
         let (index, group) = state.groups_of(id).next()?;
@@ -319,5 +322,33 @@ impl World {
             self.kill(Process::Client(client), false);
         }
         self.reach(Goal::Settled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_meta::state::command::{EvictVolume, VolumeRef};
+    use cairn_proto::planted::Planted;
+
+    use super::*;
+    use crate::sim::late_replica::tests::written_cluster;
+
+    #[test]
+    fn partition_spares_a_client_whose_guest_is_evicted_but_not_yet_fenced() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster(3, Planted::Nothing)?;
+        world.read_everything()?;
+        let id = world.partition_subject().expect("the reader holds the volume").group.volume;
+        let record = |world: &World| world.newest_state().unwrap().volumes()[&id].clone();
+        let before = record(&world);
+        let (volume, turn) = (VolumeRef::Id(id), before.guests.turn);
+        world.try_command(EvictVolume { volume, turn }.into())?;
+        world.collect_network();
+        assert!(world.run_until(POLL, |world| record(world).history.evicted.is_some())?);
+        assert_eq!(record(&world).generation, before.generation);
+        assert!(world.partition_subject().is_none());
+        Ok(())
     }
 }

@@ -194,6 +194,7 @@ mod tests {
     use std::time::Duration;
 
     use cairn_api::ProblemCode;
+    use cairn_meta::state::command::AbandonReplicas;
     use cairn_proto::planted::Planted;
 
     use super::*;
@@ -228,5 +229,35 @@ mod tests {
         let mut codes = status.problems.iter().map(|problem| problem.code.as_str());
         assert!(codes.any(|code| code == ProblemCode::VolumesUnavailable.as_str()));
         world.check_survivors()
+    }
+
+    #[test]
+    fn survivor_of_two_lost_disks_is_rebuilt_from_once_the_operator_abandons_them() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster(3, Planted::Nothing)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let [survivor, destroyed @ ..]: [u8; 3] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+        let lost = destroyed.map(|node| world.setup.device(node).uuid).to_vec();
+        for node in destroyed {
+            world.kill(Process::Node(node), true);
+            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
+        }
+        destroyed
+            .iter()
+            .try_for_each(|node| world.start(Process::Node(*node)))?;
+        world.pass(Duration::from_secs(120))?;
+        assert_eq!(world.in_sync_nodes(group), Some(vec![survivor]));
+
+        let volume = group.volume;
+        world.try_command(AbandonReplicas { volume, lost }.into())?;
+        world.collect_network();
+        world.pass(Duration::from_secs(180))?;
+        assert_eq!(world.in_sync_nodes(group).unwrap().len(), 3);
+        world.read_everything()?;
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        let group_of = |_, block| world.group_at(0, block).index.0;
+        world.history.check(&group_of).map(drop)
     }
 }

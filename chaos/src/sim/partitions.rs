@@ -340,7 +340,11 @@ mod tests {
         }
         let mut world = written_cluster(3, Planted::Nothing)?;
         world.read_everything()?;
-        let id = world.partition_subject().expect("the reader holds the volume").group.volume;
+        let id = world
+            .partition_subject()
+            .expect("the reader holds the volume")
+            .group
+            .volume;
         let record = |world: &World| world.newest_state().unwrap().volumes()[&id].clone();
         let before = record(&world);
         let (volume, turn) = (VolumeRef::Id(id), before.guests.turn);

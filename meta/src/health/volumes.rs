@@ -58,8 +58,8 @@ pub(super) fn check(
     let that = |filter: fn(&&VolumeCondition) -> bool| names(cluster, unhealthy.iter().filter(filter));
     if totals.below_quorum > 0 {
         let volumes = describe_volumes(cluster, unhealthy, |group| group.below_quorum, "unavailable");
-        let cure =
-            "I/O is blocked until enough replicas are available. Bring the nodes and devices that are down back online";
+        let cure = "I/O is blocked until enough replicas are available. Bring the nodes and devices that are down back \
+                    online. If they are permanently lost, see `cairn volume adopt --help`";
         report(
             Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
                 .with_extent(totals.below_quorum),

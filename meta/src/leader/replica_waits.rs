@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use cairn_api::Code;
 use cairn_api::admin::{AdoptVolumeRequest, ReplicaWait, ReplicaWaitCause, ReplicaWaitId, VolumeRange};
-use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
+use cairn_proto::ids::{DeviceId, DeviceUuid, GroupId, VolumeId};
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX};
 use cairn_proto::replication::{GroupWait, WaitCause};
 use cairn_proto::time::Time;
@@ -13,7 +14,8 @@ use crate::convert::{generation, group_index, invalid};
 use crate::leader::ClusterView;
 use crate::leader::heal::replica_waits::ReportedWait;
 use crate::leader::heal::{HealSettings, Observations};
-use crate::state::command::{AcceptLoss, VolumeRef};
+use crate::state::command::{AbandonReplicas, AcceptLoss, VolumeRef};
+use crate::state::model::DeviceState;
 use crate::state::replicas::waits::{AffectedRanges, WaitEnding, byte_ranges, changed_waits, groups_of};
 use crate::state::{Refusal, State};
 
@@ -49,6 +51,13 @@ pub(super) fn awaited_by_reader(cluster: &ClusterView<'_>, id: VolumeId) -> Opti
     let down = BTreeSet::from_iter(listed.filter(|device| !observations.is_served(device, cluster.now)));
     let names = Vec::from_iter(down.iter().take(MEMBERS_MAX).map(|it| state.describe_device(it)));
     (!names.is_empty()).then(|| format!("{}, which may have the only good copy of the data", names.join(" or ")))
+}
+
+fn is_active(state: &State, device: &DeviceId) -> bool {
+    state
+        .devices()
+        .get(device)
+        .is_some_and(|it| it.state == DeviceState::Active)
 }
 
 fn device_list(state: &State, devices: &[DeviceId]) -> String {
@@ -94,7 +103,7 @@ pub(super) fn text_of(state: &State, view: &Observations, now: Time, id: GroupId
         ),
     };
     let accept = state.accept_loss_command(id.volume);
-    let is_up = |device| view.is_served(device, now);
+    let is_up = |device| view.is_served(device, now) && is_active(state, device);
     let is_in_sync = |device| state.groups()[&id].in_sync.contains(device);
     let has_own_export = state.runs_own_exports(&state.volumes()[&id.volume].tenant);
     let remedy = match wait.cause {
@@ -204,4 +213,26 @@ pub fn accept_loss(cluster: &ClusterView<'_>, request: &AdoptVolumeRequest) -> R
         waits,
         late_writes: request.discard_late_writes.clone(),
     })
+}
+
+/// Returns the command that lets `volume` continue without the devices `lost` (rule FD19).
+///
+/// # Errors
+/// One of them is up. The replicated state learns only after some seconds that a device has returned.
+pub fn abandon_replicas(
+    cluster: &ClusterView<'_>,
+    volume: VolumeId,
+    lost: Vec<DeviceUuid>,
+) -> Result<AbandonReplicas, Refusal> {
+    let (state, observations) = (cluster.state, cluster.leader.observations());
+    let is_up = |device: &DeviceId| is_active(state, device) && observations.served_for(device, cluster.now).is_some();
+    let mut members = state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
+    if let Some(device) = members.find(|device| lost.contains(&device.uuid) && is_up(device)) {
+        let text = format!(
+            "{} can't be declared lost, because it is up",
+            state.describe_device(device)
+        );
+        return Err(Refusal::new(Code::HoldsReplicas, text));
+    }
+    Ok(AbandonReplicas { volume, lost })
 }

@@ -60,6 +60,7 @@ pub use crate::state::recovery::{
     AdoptVolume, ConfirmPrincipal, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal,
     RestoreRevoked,
 };
+pub use crate::state::replicas::abandon::AbandonReplicas;
 pub use crate::state::replicas::late_writes::NoteWriteChecks;
 pub use crate::state::replicas::redundancy::{AddReplica, ConfirmQuorum, FinishVerification};
 pub use crate::state::replicas::waits::{AcceptLoss, EndWaits};
@@ -881,6 +882,8 @@ commands! {
         DiscardFound = 65,
         /// Ends the waits of an online volume for devices, and gives up the data that only they may have.
         AcceptLoss = 1201,
+        /// Lets an online volume continue from its surviving replicas, although lost devices may have newer data.
+        AbandonReplicas = 1204,
     }
     /// A command about problems, notifications, load and the audit trail.
     Monitoring(MonitoringCommand) {

@@ -232,6 +232,7 @@ impl State {
             RecoveryCommand::FinishRecovery(command) => self.finish_recovery(time_ms, command),
             RecoveryCommand::AdoptVolume(command) => self.adopt_volume(time_ms, command),
             RecoveryCommand::AcceptLoss(command) => self.accept_loss(time_ms, command),
+            RecoveryCommand::AbandonReplicas(command) => self.abandon_replicas(time_ms, command),
             RecoveryCommand::DiscardFound(command) => self.discard_found(time_ms, command),
         }
     }

@@ -347,3 +347,41 @@ fn read_of_corrupt_block_waits_while_the_node_with_the_good_replica_restarts() {
     cluster.wait_for_three_replicas();
     assert_eq!(events(&cluster.dev).get("guest-errors"), None);
 }
+
+#[test]
+fn volume_continues_from_a_lagging_survivor_after_two_devices_are_declared_lost() {
+    let (old, new) = (content(1, 200), content(2, 200));
+    let (mut cluster, mut guest) = Cluster::start(&[], &old);
+    let replicas = cluster.volume()["placement"]["groups"][0]["in_sync"].clone();
+    let lost = [FAULTY, LATE].map(|node| {
+        let replica = replicas.as_array().unwrap().iter().find(|it| it["host"] == node);
+        replica.unwrap()["device"].as_str().unwrap()[..8].to_string()
+    });
+    let adopt = format!("volume adopt demo --accept-loss --lost {} --lost {}", lost[0], lost[1]);
+    says(&cluster.dev, 6, &format!("{adopt} --yes"), "can't be declared lost");
+
+    // A frozen node is ejected only after seconds, so `BEHIND` stays in sync without the write.
+    freeze(cluster.dev.pid(BEHIND));
+    guest.write(AT, &new);
+    cluster.kill(&[FAULTY, LATE, BEHIND]);
+    cluster.restart(&[BEHIND]);
+    let blocked = Read::by(guest, new.len());
+    let is_asked = || {
+        let said = process::run(&mut cluster.dev.cairn(&Vec::from_iter(adopt.split(' '))));
+        said.err.contains("--yes")
+    };
+    assert!(wait_until(WHOLE_BOUND, is_asked), "{}", cluster.volume());
+    says(&cluster.dev, 6, "volume adopt demo --accept-loss --yes", &lost[0]);
+    assert!(!blocked.0.is_finished());
+
+    says(&cluster.dev, 0, &format!("{adopt} --yes"), "restart its guest");
+    assert!(blocked.0.join().unwrap().is_err(), "the old guest has read older data");
+    cluster.read(old.len()).expect(&old);
+    assert_eq!(events(&cluster.dev).get("loss-accepted"), Some(&2));
+
+    // The writes that were given up do not reappear.
+    cluster.restart(&[FAULTY, LATE]);
+    cluster.wait_for_three_replicas();
+    cluster.kill(&[BEHIND]);
+    cluster.read(old.len()).expect(&old);
+}

@@ -57,6 +57,7 @@ const CHECKABLE: &[Rpc] = &[
     Rpc::RemoveMember,
     Rpc::FinishRotation,
     Rpc::RevokePrincipal,
+    Rpc::AdoptVolume,
     Rpc::DiscardFound,
     Rpc::PromoteMirror,
     Rpc::DemoteMirror,

@@ -78,7 +78,13 @@ pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Res
         },
     };
     let adopted = call.propose_and_update(
-        |_, _| Ok(adopt.into()),
+        |cluster, _| {
+            let is_online = cluster.state.volumes().contains_key(&adopt.volume);
+            if !is_online || !adopt.accept_loss || adopt.lost.is_empty() {
+                return Ok(adopt.into());
+            }
+            Ok(replica_waits::abandon_replicas(cluster, adopt.volume, adopt.lost)?.into())
+        },
         |outcome, leader, _| {
             leader.request_usage_reports();
             volume_of(outcome)

@@ -746,9 +746,9 @@ impl State {
             // A metadata server proposes this command on behalf of the caller.
             Command::Recovery(RecoveryCommand::ReadmitPrincipal(_)) => access.check(Rpc::Deliver),
             Command::Recovery(RecoveryCommand::FinishRecovery(_)) => access.check(Rpc::FinishRecovery),
-            Command::Recovery(RecoveryCommand::AdoptVolume(_) | RecoveryCommand::AcceptLoss(_)) => {
-                access.check(Rpc::AdoptVolume)
-            }
+            Command::Recovery(
+                RecoveryCommand::AdoptVolume(_) | RecoveryCommand::AcceptLoss(_) | RecoveryCommand::AbandonReplicas(_),
+            ) => access.check(Rpc::AdoptVolume),
             Command::Recovery(RecoveryCommand::DiscardFound(_)) => access.check(Rpc::DiscardFound),
             Command::Cluster(ClusterCommand::InitCluster(_))
             | Command::Cluster(ClusterCommand::NoteProgram(_))

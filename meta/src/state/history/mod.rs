@@ -258,7 +258,7 @@ impl History {
             .expect("there are more suffixes than snapshots")
     }
 
-    pub(super) fn record_grant(&mut self, generation: Generation, is_repair_worker: bool) {
+    pub(in crate::state) fn record_grant(&mut self, generation: Generation, is_repair_worker: bool) {
         (self.table_applied, self.evicted) = (false, None);
         self.changes.begin(generation, is_repair_worker);
         if !is_repair_worker {

@@ -3,7 +3,7 @@
 //! A step names a command, and fixes its sender or fields only if the rest of the story depends on them.
 
 use cairn_proto::guests::ClaimKind;
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{DeviceUuid, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::Role;
 
@@ -12,7 +12,7 @@ use super::pools::{DAY_MS, backup_schedule, profile};
 use crate::state::backups::{JobKind, JobSpec, RestoreOptions};
 use crate::state::command::*;
 use crate::state::replicas::waits::{WaitEnd, WaitEnding, WaitKind};
-use crate::state::tests::{GIB, create};
+use crate::state::tests::{GIB, create, device};
 
 /// One step of a run.
 #[derive(Clone, Copy)]
@@ -103,6 +103,7 @@ pub(super) const STORIES: &[&[Step]] = stories! { |source|
         UpdateVolume { settings: replicas(2) }, FinishVerification, ConfirmQuorum,
     ]
     [Attach, EndWaits { waits: vec![timed_out(source)] }, NoteWriteChecks, AcceptLoss]
+    [Attach, NoteDevices { devices: vec![down(1), down(2)] }, AbandonReplicas { lost: uuids([1, 2]) }]
     // Backups.
     [QueueJob, SaveCheckpoint, NoteUsage, FinishJob, QueueSweep, CancelJob, ForgetStore]
     [
@@ -148,6 +149,19 @@ fn replicas(count: u8) -> SettingsPatch {
         replicas: Some(count),
         ..SettingsPatch::default()
     }
+}
+
+fn down(number: u8) -> DeviceNote {
+    DeviceNote {
+        id: device(number),
+        unresponsive: true,
+        absent_ms: 0,
+        cause: String::new(),
+    }
+}
+
+fn uuids(numbers: [u8; 2]) -> Vec<DeviceUuid> {
+    numbers.map(|number| device(number).uuid).to_vec()
 }
 
 fn timed_out(source: &mut Source<'_>) -> WaitEnd {

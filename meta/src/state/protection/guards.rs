@@ -164,6 +164,7 @@ impl State {
                 self.check_may_lose(adopt.accept_loss.then_some(adopt.volume).as_slice(), &adopt.lost)
             }
             RecoveryCommand::AcceptLoss(accept) => self.check_may_lose(&[accept.volume], &[]),
+            RecoveryCommand::AbandonReplicas(abandon) => self.check_may_lose(&[abandon.volume], &[]),
             RecoveryCommand::NoteFound(_)
             | RecoveryCommand::NoteHolding(_)
             | RecoveryCommand::ReadmitPrincipal(_)

@@ -304,7 +304,13 @@ fn member_changes(now: &Group, next: &Group) -> Vec<(EventKind, DeviceId)> {
 /// Builds the group configuration that succeeds `now`, given the new `in_sync` and `joining` sets. Increments the
 /// epoch, and updates the list of out-of-sync members, the rescue set (the last in-sync set that had a write quorum)
 /// and any replica move in progress.
-fn next_config(state: &State, now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<DeviceId>) -> Group {
+pub(super) fn next_config(
+    state: &State,
+    now: &Group,
+    volume: &Volume,
+    in_sync: Vec<DeviceId>,
+    joining: Vec<DeviceId>,
+) -> Group {
     let quorum = usize::from(volume.write_quorum);
     let is_member = |device: &DeviceId| in_sync.contains(device) || joining.contains(device);
     // Rule 20: remember the last in-sync set that had a write quorum until the group has a quorum again.

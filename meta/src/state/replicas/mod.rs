@@ -1,5 +1,6 @@
 //! Replica groups: changes of their members and of a volume's redundancy, and the effects of an outage.
 
+pub mod abandon;
 mod groups;
 mod healing;
 #[cfg(test)]

@@ -356,17 +356,7 @@ impl State {
         if volume.unclaimed && command.repair_worker && command.displace != Some(volume.generation) {
             return Err(holder_unknown());
         }
-        let generation =
-            Generation::new(volume.generation_floor.max(volume.generation.get() + 1)).ok_or_else(|| {
-                Refusal::new(
-                    Code::GenerationsExhausted,
-                    format!(
-                        "volume `{}` has reached the limit of {} attachments over its lifetime",
-                        volume.name,
-                        Generation::MAX
-                    ),
-                )
-            })?;
+        let generation = volume.next_generation()?;
         volume.guests.is_displaced |= command.repair_worker && volume.is_guest_held();
         volume.guests.is_displaced &= command.turn.is_none();
         coverage::hit_if(
@@ -446,6 +436,17 @@ impl State {
             self.follow_holder(time_ms, id, false);
         }
         Ok(Outcome::Done)
+    }
+}
+
+impl Volume {
+    /// Returns the generation of the next attachment.
+    pub(in crate::state) fn next_generation(&self) -> Result<Generation, Refusal> {
+        Generation::new(self.generation_floor.max(self.generation.get() + 1)).ok_or_else(|| {
+            let (name, limit) = (&self.name, Generation::MAX);
+            let text = format!("volume `{name}` has reached the limit of {limit} attachments over its lifetime");
+            Refusal::new(Code::GenerationsExhausted, text)
+        })
     }
 }
 

@@ -98,7 +98,8 @@ pub(crate) struct FinishRecovery {
 Example:
   cairn volume adopt 57
   cairn volume adopt id:57 --acknowledge schedules
-  cairn volume adopt vm1 --accept-loss")]
+  cairn volume adopt vm1 --accept-loss
+  cairn volume adopt vm1 --accept-loss --lost 30d77688 --lost e699fa32")]
 pub(crate) struct AdoptVolume {
     /// Volume ID or name, as shown by `cairn meta recover status`; for a volume that is online, its name or id:N
     pub(crate) volume: String,
@@ -106,7 +107,7 @@ pub(crate) struct AdoptVolume {
     #[arg(long, value_name = "LOSS", value_enum, value_delimiter = ',')]
     pub(crate) acknowledge: Vec<Loss>,
     /// Accept that writes may be lost: bring the volume online from the replicas reported so far, or stop an online
-    /// volume from waiting for a device
+    /// volume from waiting for a device. With --lost, an unavailable volume continues from its surviving replicas
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
@@ -222,10 +223,13 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
         .as_ref()
         .filter(|_| args.accept_loss && args.acknowledge.is_empty())
     {
-        return loss::accept(global, meta, volume, args.give_up.yes).await;
+        return match &args.give_up.lost[..] {
+            [] => loss::accept(global, meta, volume, args.give_up.yes).await,
+            lost => loss::abandon_replicas(global, meta, volume, lost, args.give_up.yes).await,
+        };
     }
     if let Some(volume) = online.as_ref().filter(|_| args.accept_loss) {
-        loss::check_nothing_is_at_stake(volume)?;
+        loss::check_nothing_is_at_stake(volume, &args.give_up.lost)?;
     }
     let request = admin::AdoptVolumeRequest {
         volume_id: match online.filter(|_| !args.acknowledge.is_empty()) {

@@ -178,6 +178,17 @@ impl World {
         }
     }
 
+    /// Starts each permanently lost node again, with a new disk. Returns whether there was one.
+    pub(super) fn replace_lost_nodes(&mut self) -> bool {
+        let gone = std::mem::take(&mut self.losses.gone);
+        for &node in &gone {
+            self.note(format_args!("node-{node} is replaced"));
+            self.setup.renew(node, true, &mut self.disks[usize::from(node)]);
+            self.later(Duration::ZERO, Strike::Restart(Process::Node(node)));
+        }
+        !gone.is_empty()
+    }
+
     /// Whether a fault of this `kind` must be skipped now, because it could affect another node before the cluster has
     /// noticed the last loss of a device.
     pub(super) fn must_wait(&self, kind: FaultKind) -> bool {
@@ -321,5 +332,37 @@ impl World {
         let mut members = groups.flat_map(|(_, group)| &group.in_sync);
         let is_lost = members.any(|member| self.setup.node_of(member).is_none());
         usize::from(is_lost)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::planted::Planted;
+
+    use super::*;
+    use crate::checker::history::Violation;
+    use crate::sim::late_replica::tests::written_cluster_with;
+
+    #[test]
+    fn operator_replaces_lost_nodes_if_too_few_are_left_to_repeat_a_growth() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster_with(3, Planted::Nothing, |options| {
+            options.nodes = 3;
+            options.volumes[0].gains_groups = true;
+        })?;
+        for node in [1, 2] {
+            world.kill(Process::Node(node), true);
+            world.losses.gone.insert(node);
+        }
+        world.pass(Duration::from_secs(20))?;
+        // As after a recovery that has lost a growth, the guests expect a larger volume than the metadata has.
+        world.options.recoveries = 1;
+        world.options.volumes[0].bytes *= 2;
+        world.make_room_for_lost_growths()?;
+        assert!(world.losses.gone.is_empty(), "the growth has needed no new node");
+        assert_eq!(world.lost_growths(), []);
+        Ok(())
     }
 }

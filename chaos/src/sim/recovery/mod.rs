@@ -593,6 +593,10 @@ impl World {
         while !self.run_until(GROW_AGAIN_AFTER, |world| world.lost_growths().is_empty())? && self.now() < end {
             self.grow_again()?;
         }
+        // If permanent losses have left too few devices, the refusal tells the operator to add nodes.
+        if !self.lost_growths().is_empty() && self.replace_lost_nodes() {
+            return self.make_room_for_lost_growths();
+        }
         Ok(())
     }
 

@@ -687,7 +687,7 @@ impl World {
         }
     }
 
-    fn mend(&mut self, node: u8) {
+    pub(super) fn mend(&mut self, node: u8) {
         self.disks[usize::from(node)].set_errors(DiskErrors::default());
         if self.end_of_failed(node) {
             let span = self.span();

@@ -5,6 +5,7 @@ use cairn_proto::planted::Planted;
 
 use super::*;
 use crate::checker::history::Violation;
+use crate::sim::disk::DiskErrors;
 use crate::sim::ending::Goal;
 use crate::sim::guest::Plan;
 use crate::sim::nemesis::FaultKind;
@@ -311,4 +312,41 @@ fn reads_use_an_intact_replica_on_a_full_device_before_and_after_a_spare_replace
         .history
         .check(&|_, block| world.group_at(0, block).index.0)
         .map(drop)
+}
+
+/// The only intact replica is on a device that fails a write, and that its node reopens later (rule FD20).
+#[test]
+fn reads_wait_for_an_intact_replica_on_a_failed_device_that_a_spare_has_replaced() -> Result<(), Violation> {
+    const UNWRITTEN_BLOCK: u64 = 1000;
+    for allow_single_replica in [false, true] {
+        let mut world = written_cluster_with(2, Planted::Nothing, |options| {
+            options.rebuild_after = Duration::from_secs(600);
+            options.volumes[0].allow_single_replica = allow_single_replica;
+        })?;
+        let (first, count) = world.options.volumes[0].regions[0];
+        let group = world.group_at(0, first);
+        let [corrupting, intact] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+        let session = world.open(0, 0)?;
+        let run = |world: &mut World, plan: Plan| {
+            world.submit(session, plan)?;
+            world.collect_network();
+            world.pass(Duration::from_secs(60))?;
+            Ok::<_, Violation>(world.sessions[session].guest.in_flight.is_empty())
+        };
+        world.collect_network();
+        world.pass(Duration::from_secs(10))?;
+        corrupt(&mut world, corrupting, group);
+        world.disks[usize::from(intact)].set_errors(DiskErrors { reads: 0, writes: 1000 });
+        assert!(run(&mut world, Plan::write(UNWRITTEN_BLOCK, 1))?);
+        let members = world.in_sync_nodes(group).unwrap();
+        assert!(members.len() == 2 && !members.contains(&intact), "{members:?}");
+        assert!(!run(&mut world, Plan::read(first, count.min(16)))?, "the read waits");
+
+        world.mend(intact);
+        world.pass(Duration::from_secs(120))?;
+        world.read_everything()?;
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        world.history.check(&|_, block| world.group_at(0, block).index.0)?;
+    }
+    Ok(())
 }

@@ -17,7 +17,7 @@ use cairn_proto::time::Time;
 use super::absence::absence_updates;
 use super::background_tasks::{BALANCING, task_limit};
 use super::balance::balance;
-use super::late_replicas::{is_awaited, is_former_member, move_back, stays_listed};
+use super::late_replicas::{is_awaited, is_former_member, may_return, move_back, stays_listed};
 use super::moves::{moves, usable};
 use super::observations::{Observations, Task};
 use crate::limits::{
@@ -78,6 +78,8 @@ pub(crate) enum Availability {
 /// Availability of every device at one point in time, as input to a healing round.
 pub(crate) struct AvailabilityMap {
     pub(super) unhealthy: BTreeMap<DeviceId, Availability>,
+    /// The lost devices that have only failed, and that their nodes [may reopen](Observations::may_reopen).
+    reopenable: BTreeSet<DeviceId>,
     /// The groups that the current round of the leader's once-a-second healing inspects.
     visited: BTreeSet<GroupId>,
     /// In-sync replicas that keep rejecting the attached client's requests to compare their contents with the other
@@ -110,9 +112,12 @@ impl AvailabilityMap {
             .device_liveness(state, now)
             .filter(|(_, device, is_live)| !is_live || device.state != DeviceState::Active);
         let all = doubtful.map(|(id, device, _)| (*id, standing(id, device)));
+        let unhealthy = BTreeMap::from_iter(all.filter(|(_, standing)| *standing != Availability::Up));
+        let reopenable = unhealthy.keys().filter(|id| view.may_reopen(state, id, now));
         AvailabilityMap {
             visited: BTreeSet::new(),
-            unhealthy: all.filter(|(_, standing)| *standing != Availability::Up).collect(),
+            reopenable: reopenable.copied().collect(),
+            unhealthy,
             refusing: view.refusing(now),
             unreachable: view.paths.overdue.clone(),
             unable_to_rejoin: view.rejoins.overdue.clone(),
@@ -161,6 +166,12 @@ impl AvailabilityMap {
 
     pub(crate) fn is_lost(&self, device: &DeviceId) -> bool {
         self.of(device) == Availability::Lost
+    }
+
+    /// Whether `device` is lost, and nothing should wait for its data any more. The replicas of a failed device are
+    /// rebuilt at once, but it may still return with the only good copy of a block (rule FD20).
+    pub(super) fn is_given_up(&self, device: &DeviceId) -> bool {
+        self.is_lost(device) && !self.reopenable.contains(device)
     }
 }
 
@@ -240,9 +251,10 @@ fn needed_change(
     }
     // Two useless devices in one failure domain would each rule out the spares of the other.
     let is_duplicate = |device: &&DeviceId| {
+        let is_gone = standings.is_lost(device) && !may_return(state, standings, id, device);
         let takes_no_data = is_full(state, standings, device) || state.is_draining(device);
         group.in_sync.len() + others.clone().count() > replicas
-            && (standings.is_lost(device) || (takes_no_data && group.rebuilding.contains(device)))
+            && (is_gone || (takes_no_data && group.rebuilding.contains(device)))
             && !group.rescue.contains(device)
             && group.moving.is_none()
             && shares_domain(state, volume, device, &group.stale)
@@ -258,7 +270,8 @@ fn needed_change(
     // hold up the others.
     let may_stay = |device: &DeviceId| {
         let has_no_place = is_full(state, standings, device) || is_crowded_out(state, id, device, &group.in_sync);
-        let is_needed = has_no_place && standings.may_repair.contains(&(id, *device));
+        let cannot_join = has_no_place || standings.reopenable.contains(device);
+        let is_needed = cannot_join && standings.may_repair.contains(&(id, *device));
         (standings.is_unreachable(id, device) || is_needed) && is_former_member(group, device)
     };
     if group.in_sync.len() + rest >= replicas {
@@ -506,7 +519,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
             // The next heartbeats show whether reads wait for this device.
             MembershipChange::Remove(device) | MembershipChange::Replace(device)
                 if is_former_member(group, &device)
-                    && !standings.is_lost(&device)
+                    && !standings.is_given_up(&device)
                     && view.is_damage_unknown(group, now) =>
             {
                 continue;

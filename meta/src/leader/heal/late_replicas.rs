@@ -19,7 +19,7 @@ use super::moves::{CopyCounts, begin, healthy_groups, usable};
 use super::observations::Observations;
 use crate::limits::{DRAINS_MAX, LATE_COPIES_MAX, NODE_HEARTBEAT_MS, NODE_SILENCE_MS, REINSTATE_AFTER_MS};
 use crate::state::command::{Command, MoveMember};
-use crate::state::model::{Group, MovePurpose, State, Volume};
+use crate::state::model::{DeviceState, Group, MovePurpose, State, Volume};
 use crate::state::placement::{is_crowded_out, shares_domain};
 
 /// The cause of a move that puts a late replica back into its group.
@@ -73,9 +73,9 @@ impl Observations {
         }
     }
 
-    /// Records the ejected members of `groups` that are down, unreachable, full or about to be removed while their
-    /// volume has damage. Reads of lost blocks need them (rules FD7 and FD18), so they must be compared, even if others
-    /// have filled the group by then. Forgets those that are lost, which an operator must be able to drain and remove.
+    /// Records the ejected members of `groups` that are down, failed, unreachable, full or about to be removed while
+    /// their volume has damage. Reads of lost blocks need them (rules FD7 and FD18), so they must be compared, even if
+    /// others have filled the group by then. Forgets those that are given up, so that an operator can remove them.
     pub(super) fn note_absent_replicas(
         &mut self,
         state: &State,
@@ -99,7 +99,7 @@ impl Observations {
             }
             let is_complete = is_complete(volume, group);
             for device in group.stale.iter().filter(|it| is_former_member(group, it)) {
-                if standings.is_lost(device) {
+                if standings.is_given_up(device) {
                     self.late.remove(&(id, *device));
                     continue;
                 }
@@ -109,7 +109,8 @@ impl Observations {
                 if self.late.len() >= LATE_COPIES_MAX || !self.is_damage_reported(state, id, device) {
                     continue;
                 }
-                if self.served_for(device, now).is_none() || self.has_failing_path(state, id, device, now) {
+                let is_absent = self.served_for(device, now).is_none() || standings.is_lost(device);
+                if is_absent || self.has_failing_path(state, id, device, now) {
                     self.late.insert((id, *device), true);
                 } else if state.is_draining(device) && self.fails_to_rejoin(id, device) {
                     // The drain would never end. Rule 74 keeps the device's data.
@@ -125,7 +126,7 @@ impl Observations {
             let unsynced = group.joining.iter().chain(&group.stale);
             for device in unsynced.filter(|it| !group.rebuilding.contains(it) && !group.is_placeholder(it)) {
                 // A drain frees up space, after which rule 74 brings the replica back.
-                if self.is_up_but_full(state, device, now)
+                if (self.is_up_but_full(state, device, now) || self.may_reopen(state, device, now))
                     && !state.is_draining(device)
                     && self.late.len() < LATE_COPIES_MAX
                     && self.is_damage_reported(state, id, device)
@@ -224,9 +225,23 @@ impl Observations {
         uncompared.filter(is_absent).collect()
     }
 
-    /// Whether a failing network path or a lack of space keeps the running `device` from rejoining group `id`.
+    /// Whether a failing network path, a lack of space or a failed write keeps `device` from rejoining group `id`.
     pub(super) fn is_kept_from_joining(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
-        self.has_failing_path(state, id, device, now) || self.is_up_but_full(state, device, now)
+        self.has_failing_path(state, id, device, now)
+            || self.is_up_but_full(state, device, now)
+            || self.may_reopen(state, device, now)
+    }
+
+    /// Whether `device` has failed, and may work again with its data, as after the reset of a controller. That is not
+    /// expected once an operator has given it up, or its node has not reported it for `rebuild-after`.
+    pub(super) fn may_reopen(&self, state: &State, id: &DeviceId, now: Time) -> bool {
+        state.devices().get(id).is_some_and(|device| {
+            device.state == DeviceState::Failed
+                && !state.is_draining(id)
+                && !state.is_device_revoked(device)
+                && !state.recovery().lost.contains(id)
+                && self.absence(id, device, now) < self.timeout
+        })
     }
 
     /// Iterates over the devices whose replica is no longer a member of its group, but is kept because it may have good
@@ -316,8 +331,8 @@ fn is_complete(volume: &Volume, group: &Group) -> bool {
 /// Whether `device`, which is not in sync, must stay listed in group `id` when a spare takes its place (rules FD17 and
 /// FD18).
 ///
-/// That is so if the device is unreachable, is full or has lost its place in its failure domain, and may have the only
-/// good copy of a block. With two replicas, that is not known before the other one has been copied.
+/// That is so if the device is unreachable, full or failed, or has lost its place in its failure domain, and may have
+/// the only good copy of a block. With two replicas, that is not known before the other one has been copied.
 pub(super) fn stays_listed(
     state: &State,
     view: &Observations,
@@ -334,7 +349,19 @@ pub(super) fn stays_listed(
 }
 
 fn may_rejoin(state: &State, standings: &AvailabilityMap, id: GroupId, device: &DeviceId) -> bool {
-    !standings.is_lost(device) && !state.may_be_newer(id, device) && !state.is_barred_by_late_writes(id, device)
+    (!standings.is_lost(device) || may_return(state, standings, id, device))
+        && !state.may_be_newer(id, device)
+        && !state.is_barred_by_late_writes(id, device)
+}
+
+/// Whether group `id` may keep its lost `device` listed, because that has only failed (rule FD20). Two such devices in
+/// one failure domain would rule out each other's spares, so neither is kept until one has been removed.
+pub(super) fn may_return(state: &State, standings: &AvailabilityMap, id: GroupId, device: &DeviceId) -> bool {
+    let group = &state.groups()[&id];
+    let has_data = |it: &DeviceId| !group.rebuilding.contains(it) && !group.is_placeholder(it);
+    let is_kept = |it: &DeviceId| standings.is_lost(it) && !standings.is_given_up(it) && has_data(it);
+    let kept = Vec::from_iter(group.joining.iter().chain(&group.stale).copied().filter(is_kept));
+    kept.contains(device) && !shares_domain(state, &state.volumes()[&id.volume], device, &kept)
 }
 
 /// Returns the move that puts the former member `device` back into group `id`. It takes the place of the member

@@ -75,7 +75,7 @@ impl ReportedWait {
     }
 
     fn has_timed_out(&self, id: GroupId, state: &State, availability: &AvailabilityMap, now: Time) -> bool {
-        let is_lost = |device| availability.is_lost(device) || !state.devices().contains_key(device);
+        let is_lost = |device| availability.is_given_up(device) || !state.devices().contains_key(device);
         let is_too_soon = now.saturating_since(self.first_seen) < Duration::from_millis(TENANT_WAIT_MIN_MS);
         // The end of such a wait makes nodes save blocks, in space that all tenants share.
         let would_search_running_device = self.wait.cause == WaitCause::UndecidedWrites

@@ -420,10 +420,15 @@ impl<'a> Vacancy<'a> {
         let volume = &state.volumes[&id.volume];
         let now = &state.groups[&id];
         let rule = PlacementRule::of(state, id.volume);
-        // A full device that stays listed (rule FD18) must not cost the group the other devices of its failure domain.
-        // Only one of them can join: see `is_crowded_out`.
-        let is_full = |id: &DeviceId| state.devices.get(id).is_some_and(|it| it.fullness() == Fullness::Full);
-        let leaves = lost.is_some_and(|it| now.in_sync.contains(&it) || is_full(&it)) || volume.desired_replicas() <= 2;
+        // A full or failed device that stays listed (rules FD18 and FD20) must not cost the group the other devices of
+        // its failure domain. Only one of them can join: see `is_crowded_out`.
+        let gives_way = |id: &DeviceId| match state.devices.get(id) {
+            // A device can't be crowded out of a rescue set, so it would rejoin beside its replacement.
+            Some(device) if device.state == DeviceState::Failed && !now.rescue.contains(id) => true,
+            device => device.is_some_and(|it| it.fullness() == Fullness::Full),
+        };
+        let leaves =
+            lost.is_some_and(|it| now.in_sync.contains(&it) || gives_way(&it)) || volume.desired_replicas() <= 2;
         let is_gone = |device: &Device| matches!(device.state, DeviceState::Replaced | DeviceState::Removed);
         let comes_back = |other: &DeviceId| without.has(other) || !state.devices.get(other).is_some_and(is_gone);
         let counts = |other: &DeviceId| comes_back(other) && !(leaves && Some(*other) == lost);

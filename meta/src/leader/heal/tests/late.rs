@@ -625,3 +625,52 @@ fn damage_on_a_node_outside_the_group_does_not_undo_a_move() {
     assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
     assert!(drops(&mut story, 3));
 }
+
+fn set_failed(story: &mut Story, number: u8, failed: bool) {
+    let mut report = Story::uses(number, GIB);
+    report.devices[0].failed = failed;
+    story.fixture.apply(report).unwrap();
+}
+
+#[test]
+fn failed_member_of_a_damaged_volume_stays_listed_beside_the_spare_of_its_host_and_rejoins() {
+    let mut story = Story::new();
+    put_on_one_host(&mut story, "a", [3, 4]);
+    put_on_one_host(&mut story, "b", [2, 5]);
+    story.attach(1, false);
+    story.configure(&[1, 2], &[]);
+    damage(&mut story, true);
+    set_failed(&mut story, 3, true);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().stale, [device(3), device(4)]);
+    story.configure(&[1, 2], &[4]);
+    story.configure(&[1, 2, 4], &[]);
+    story.pass_with(None, 200);
+    assert_eq!((story.group().moving, story.group().stale), (None, vec![device(3)]));
+
+    set_failed(&mut story, 3, false);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().moving.map(|it| it.to), Some(device(3)));
+}
+
+#[test]
+fn two_failed_former_members_of_one_host_are_replaced_by_a_third_device_of_that_host() {
+    let mut volume = create("v", GIB);
+    (volume.settings.replicas, volume.settings.write_quorum) = (2, 2);
+    volume.settings.allow_single_replica = true;
+    let mut story = Story::of(volume);
+    put_on_one_host(&mut story, "a", [2, 3]);
+    put_on_one_host(&mut story, "a", [4, 5]);
+    story.attach(1, false);
+    damage(&mut story, true);
+    let mut member = 2;
+    for _ in 0..2 {
+        set_failed(&mut story, member, true);
+        story.configure(&[1], &[]);
+        story.pass_with(None, 5);
+        let spares = story.group().rebuilding;
+        member = (3..=5).find(|it| spares.contains(&device(*it))).expect("a spare");
+        story.configure(&[1], &[member]);
+        story.configure(&[1, member], &[]);
+    }
+}

@@ -101,6 +101,13 @@ impl History {
         ImageId(self.images.all.len() - 1)
     }
 
+    /// Records that an image now ends at block `end`, after a recovery has lost a growth. That is allowed only if the
+    /// rest was empty, so the blocks there that nobody has read count as zeroes.
+    pub fn truncated(&mut self, id: ImageId, end: u64) {
+        let image = &mut self.images.all[id.0];
+        image.size_blocks = image.size_blocks.min(end);
+    }
+
     /// Records that a volume was rolled back to an image, or cloned from it. `ends` is the volume's generation at the
     /// request.
     pub fn restored(&mut self, asked: Asked, volume: VolumeId, image: ImageId, ends: Generation) {

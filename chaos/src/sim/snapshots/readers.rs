@@ -93,6 +93,7 @@ impl World {
             kind: DiskKind::Snapshot(taken.layer, taken.cut),
             ..describe_volume(taken.volume, volume)
         };
+        self.history.truncated(taken.image, end);
         let reads = self
             .runs_of(snapshot)
             .into_iter()

@@ -222,3 +222,25 @@ fn content_is_only_in_snapshots_from_its_lifetime_and_in_what_inherits_from_them
         assert!(!story.history.volume_may_contain(volume, &content));
     }
 }
+
+#[test]
+fn clone_is_checked_beyond_the_end_of_a_truncated_snapshot() {
+    for is_acknowledged in [false, true] {
+        let mut story = Story::new();
+        let first = story.write(A, 0);
+        let beyond = story.call(OpKind::Write, A, 1);
+        if is_acknowledged {
+            story.history.done(NOW, beyond, story.generation, &[]).unwrap();
+        }
+        let asked = story.history.ask();
+        let image = story.history.taken(NOW, asked, A, 2);
+        story.history.saw(NOW, image, 0, &story.bytes(0, first)).unwrap();
+        story.restore(B, image);
+        story.read(B, 1, ZEROES);
+        let undecided = |story: &Story| story.history.check(&|_, _| 0).map(|it| it.undecided).ok();
+        assert_eq!(undecided(&story), Some(1));
+
+        story.history.truncated(image, 1);
+        assert_eq!(undecided(&story), (!is_acknowledged).then_some(0));
+    }
+}

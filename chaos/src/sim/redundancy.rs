@@ -96,6 +96,16 @@ impl Options {
     }
 }
 
+/// Returns the redundancy that an operator requests when there are too few devices for `target`. If the volume was
+/// being lowered before, that is its `former` one first, as the guide advises: a lock forbids anything less (rule RC7).
+fn fallback(current: Redundancy, former: Redundancy, target: Redundancy) -> Redundancy {
+    let is_below_former = current.lower_bound(former) != former;
+    match is_below_former && target != former {
+        true => former,
+        false => current,
+    }
+}
+
 impl World {
     pub(super) fn begin_replica_changes(&mut self) {
         if self.options.changes_replicas {
@@ -244,7 +254,10 @@ impl World {
             for (state, id) in open {
                 if !self.has_places_for_target(state, id) {
                     *self.faulting.counts.entry("replicas-taken-back").or_default() += 1;
-                    self.request_redundancy(self.index_of(id), state.volumes()[&id].redundancy())?;
+                    let volume = &state.volumes()[&id];
+                    let former = volume.replica_change.map_or(volume.redundancy(), |it| it.former);
+                    let next = fallback(volume.redundancy(), former, volume.target_redundancy());
+                    self.request_redundancy(self.index_of(id), next)?;
                     pause = REQUEST_LIFETIME;
                 }
             }
@@ -294,5 +307,18 @@ impl World {
         }
         let quorum = usize::from(state.volumes().get(&group.volume)?.quorums().write_quorum);
         Some((nodes.clone(), quorum.min(nodes.len())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operator_takes_a_raise_back_to_the_redundancy_from_before_an_unfinished_lowering() {
+        let [two, three, four] = [2, 3, 4].map(Redundancy::majority);
+        assert_eq!(fallback(two, three, four), three);
+        assert_eq!(fallback(two, three, three), two, "three are too many as well");
+        assert_eq!(fallback(three, two, four), three);
     }
 }

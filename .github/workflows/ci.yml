@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests use io_uring, loop devices, mounts and network namespaces.
       options: --privileged --init --volume /dev:/dev --volume /var/tmp
     steps:

@@ -18,7 +18,7 @@ jobs:
     environment: release
     container:
       # The binaries require the glibc on which they are built, so this is the oldest supported system.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The training run for profile-guided optimisation uses io_uring and shared memory.
       options: --security-opt seccomp=unconfined --shm-size 4g --init
     defaults:

@@ -33,7 +33,7 @@ impl ChecksumAlgorithm {
 pub struct Checksum(pub u32);
 
 /// Checksums of consecutive blocks, in order. Up to four are stored inline, so small requests need no allocation.
-pub type Checksums = SmallVec<[Checksum; 4]>;
+pub type Checksums = SmallVec<Checksum, 4>;
 
 /// Returns a fresh CRC-32 hasher. Clones a cached one, because CPU feature detection costs as much as hashing a short
 /// message.
@@ -71,7 +71,7 @@ pub fn block_checksum(volume: VolumeId, volume_block: u64, content: &[u8]) -> Ch
 /// Computes the checksum of each block of `range`, in order.
 pub fn range_checksums(volume: VolumeId, range: BlockRange, content: &[u8]) -> Checksums {
     assert_eq!(content.len(), range.bytes(), "content of {range}");
-    let blocks = content.chunks_exact(BLOCK_BYTES).zip(0..);
+    let blocks = content.as_chunks::<BLOCK_BYTES>().0.iter().zip(0..);
     blocks
         .map(|(block, i)| block_checksum(volume, range.volume_block(i), block))
         .collect()

@@ -65,7 +65,7 @@ pub struct Flags {
 }
 
 /// The data part of a frame, as buffers of whole blocks. Almost always zero or one buffer.
-pub type DataPart = SmallVec<[Bytes; 1]>;
+pub type DataPart = SmallVec<Bytes, 1>;
 
 /// The header of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

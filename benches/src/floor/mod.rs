@@ -163,7 +163,7 @@ impl Drop for Client {
 
 /// Spends the time that the checksums of `blocks` take.
 fn compute_checksums(blocks: &[u8]) {
-    for block in blocks.chunks_exact(BLOCK_BYTES) {
+    for block in blocks.as_chunks::<BLOCK_BYTES>().0 {
         black_box(block_checksum(VolumeId(1), 0, block));
     }
 }

@@ -58,7 +58,7 @@ impl HollowContent {
         let mut start = places.start;
         for buffer in buffers {
             if !ZEROES.as_ptr_range().contains(&buffer.as_ptr()) && !buffer.starts_with(RECORD_MAGIC) {
-                for (place, block) in (start..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
+                for (place, block) in (start..).zip(buffer.as_chunks::<BLOCK_BYTES>().0.iter()) {
                     if block != &ZEROES[..BLOCK_BYTES] {
                         self.stored.insert(place, buffer.slice_ref(block));
                     }

@@ -19,7 +19,7 @@ impl Content {
     pub fn new() -> Content {
         let mut prng = Prng::new(4);
         let mut pool = BlockBuf::zeroed(POOL_BLOCKS);
-        for word in pool.chunks_exact_mut(8) {
+        for word in pool.as_chunks_mut::<8>().0 {
             word.copy_from_slice(&prng.next_u64().to_le_bytes());
         }
         Content {

@@ -326,7 +326,7 @@ impl History {
                 &joined
             }
         };
-        for (sector, number) in content.chunks_exact(SECTOR_BYTES).zip(op.sector..) {
+        for (sector, number) in content.as_chunks::<SECTOR_BYTES>().0.iter().zip(op.sector..) {
             match writer_in(&line, number, sector) {
                 Ok(writer) => op.seen.push(writer),
                 Err(words) => return broken(format!("operation {}: {words}", op.number)),

@@ -55,7 +55,12 @@ fn sector_content(volume: VolumeId, sector: u64, writer: Writer, scrambled: u32)
     let check = mix(volume.0 ^ mix(sector ^ mix(operation)));
     let noise = (0..scrambled).map(|i| mix(check ^ u64::from(i)));
     let words = [volume.0, sector, operation].into_iter().chain(noise);
-    for (place, word) in content.chunks_exact_mut(8).zip(words.chain(std::iter::repeat(check))) {
+    for (place, word) in content
+        .as_chunks_mut::<8>()
+        .0
+        .iter_mut()
+        .zip(words.chain(std::iter::repeat(check)))
+    {
         place.copy_from_slice(&word.to_le_bytes());
     }
     content
@@ -70,7 +75,13 @@ pub fn fill(volume: VolumeId, sector: u64, sectors: usize, writer: Writer) -> By
 pub fn fill_scrambled(volume: VolumeId, sector: u64, sectors: usize, writer: Writer, scrambled: u32) -> Bytes {
     assert_ne!(writer, ZEROES, "operations are counted from one");
     let mut buf = BlockBuf::zeroed(sectors.div_ceil(SECTORS_PER_BLOCK));
-    for (place, number) in buf.chunks_exact_mut(SECTOR_BYTES).take(sectors).zip(sector..) {
+    for (place, number) in buf
+        .as_chunks_mut::<SECTOR_BYTES>()
+        .0
+        .iter_mut()
+        .take(sectors)
+        .zip(sector..)
+    {
         place.copy_from_slice(&sector_content(volume, number, writer, scrambled));
     }
     buf.freeze().slice(..sectors * SECTOR_BYTES)
@@ -115,8 +126,8 @@ pub fn writer_in(line: &[VolumeId], sector: u64, content: &[u8]) -> Result<Write
 /// sector belongs to no volume, or if all are zeroes.
 pub fn content_of(block: &[u8; BLOCK_BYTES]) -> Option<Content> {
     let mut content: Option<Content> = None;
-    for (i, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {
-        if sector == ZERO_SECTOR {
+    for (i, sector) in block.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
+        if *sector == ZERO_SECTOR {
             continue;
         }
         let word = |i: usize| u64::from_le_bytes(sector[i * 8..i * 8 + 8].try_into().expect("eight bytes"));
@@ -147,7 +158,7 @@ mod tests {
     fn sector_pattern_identifies_writer_and_location() {
         let content = fill(VolumeId(3), 17, 9, 5);
         assert_eq!(content.len(), 9 * SECTOR_BYTES);
-        for (sector, number) in content.chunks_exact(SECTOR_BYTES).zip(17..) {
+        for (sector, number) in content.as_chunks::<SECTOR_BYTES>().0.iter().zip(17..) {
             assert_eq!(writer_of(VolumeId(3), number, sector), Ok(5));
         }
         let first = &content[..SECTOR_BYTES];

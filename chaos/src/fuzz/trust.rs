@@ -133,9 +133,11 @@ fn run_tls(script: &[u8]) {
     });
     let mut is_harmed = false;
     let steps = script
-        .chunks_exact(4)
+        .as_chunks::<4>()
+        .0
+        .iter()
         .take(2 * ROUNDS_MAX)
-        .chain([&[0, 99, 0, 0][..]; 4]);
+        .chain([&[0, 99, 0, 0]; 4]);
     for (step, from) in steps.zip([0, 1].into_iter().cycle()) {
         let mut bytes = ends[from].send(usize::from(step[0]) * 97);
         let at = bytes.len() * usize::from(step[3]) / 256;

@@ -218,9 +218,8 @@ impl Ledger {
         let inner = self.lock();
         let op = inner.history.op(number);
         let range = blocks((op.sector, op.sectors));
-        let contents = op.seen.chunks_exact(SECTORS_PER_BLOCK);
-        let contents = contents.map(|seen| seen.try_into().expect("as many sectors as a block has"));
-        range.zip(contents).collect()
+        let (contents, _) = op.seen.as_chunks::<SECTORS_PER_BLOCK>();
+        range.zip(contents.iter().copied()).collect()
     }
 
     /// Formats all operations since the last `settle`, one per line.

@@ -155,11 +155,19 @@ impl Disk {
         };
         self.reads += u64::from(matches!(op, DiskOp::Read { .. }));
         if let DiskOp::Write { at, buffers, .. } = &op {
-            let blocks = (at.0..).zip(buffers.iter().flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES)));
-            let written = blocks.filter(|(_, block)| containers::is_container(block));
+            let blocks = (at.0..).zip(
+                buffers
+                    .iter()
+                    .flat_map(|buffer| buffer.as_chunks::<BLOCK_BYTES>().0.iter()),
+            );
+            let written = blocks.filter(|(_, block)| containers::is_container(*block));
             self.container_places
                 .extend(written.map(|(place, _)| DeviceBlock(place)));
-            let blocks = (at.0..).zip(buffers.iter().flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES)));
+            let blocks = (at.0..).zip(
+                buffers
+                    .iter()
+                    .flat_map(|buffer| buffer.as_chunks::<BLOCK_BYTES>().0.iter()),
+            );
             for (place, block) in blocks {
                 self.bad_blocks.remove(&DeviceBlock(place));
                 self.misread_blocks.remove(&DeviceBlock(place));
@@ -339,8 +347,7 @@ impl Disk {
         };
         let blocks: Vec<&[u8; BLOCK_BYTES]> = buffers
             .iter()
-            .flat_map(|buffer| buffer.chunks_exact(BLOCK_BYTES))
-            .map(|block| block.try_into().expect("whole blocks"))
+            .flat_map(|buffer| buffer.as_chunks::<BLOCK_BYTES>().0.iter())
             .collect();
         let mut written: Vec<Content> = blocks.iter().filter_map(|block| content_of(block)).collect();
         for (i, block) in blocks.iter().enumerate() {

@@ -225,9 +225,13 @@ impl Inspected {
         let StoreReply::Read { blocks, bytes } = self.ask(request)? else {
             return Err("a strange answer".to_string());
         };
-        let mut contents = bytes
-            .iter()
-            .flat_map(|piece| piece.chunks_exact(BLOCK_BYTES).map(|block| piece.slice_ref(block)));
+        let mut contents = bytes.iter().flat_map(|piece| {
+            piece
+                .as_chunks::<BLOCK_BYTES>()
+                .0
+                .iter()
+                .map(|block| piece.slice_ref(block))
+        });
         let with_content = |state: BlockState| match state.content {
             Content::Data(_) => (state, contents.next().expect("as many as there are states")),
             _ => (state, Bytes::new()),

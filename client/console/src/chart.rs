@@ -3,7 +3,7 @@
 
 use cairn_api::admin::{IoLoad, LoadHistory, LoadPoint, Stages};
 use cairn_proto::units::utc;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cache::QueryResult;
 use crate::limits::CHART_POINTS_MAX;
@@ -177,7 +177,7 @@ fn round_up(value: u64) -> u64 {
 }
 
 /// Renders the IOPS, bandwidth and latency charts of `history`, with the links that choose their period.
-pub(crate) fn charts(params: &Params, history: &QueryResult<LoadHistory>) -> Markup {
+pub(crate) fn charts(params: &Params, history: &QueryResult<LoadHistory>) -> Html {
     html! { @if let Ok(history) = history {
         @let timeline = Timeline::new(Period::chosen(params), history);
         div.charts {
@@ -190,7 +190,7 @@ pub(crate) fn charts(params: &Params, history: &QueryResult<LoadHistory>) -> Mar
     } }
 }
 
-fn chart(measure: &Measure, timeline: &Timeline) -> Markup {
+fn chart(measure: &Measure, timeline: &Timeline) -> Html {
     let points = &timeline.points;
     let last = points.last().copied().unwrap_or_default();
     let values = |point: &LoadPoint| [point.read, point.write].map(|it| (measure.value)(it.unwrap_or_default()));
@@ -254,7 +254,7 @@ fn chart(measure: &Measure, timeline: &Timeline) -> Markup {
 
 /// Renders the mean latency of reads or writes as one stacked bar, with a segment for the time spent in each stage:
 /// rate limiting, client, network, queue, device and flush.
-pub(crate) fn stages(title: &str, load: Option<IoLoad>, stages: Option<Stages>) -> Markup {
+pub(crate) fn stages(title: &str, load: Option<IoLoad>, stages: Option<Stages>) -> Html {
     let load = load.unwrap_or_default();
     let it = stages.unwrap_or_default();
     let parts = [
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn chart_plots_values_with_both_axes_and_tooltip() {
-        let drawn = chart(&MEASURES[0], &timeline(Period::Hour, 60_000, &[0, 380, 100])).0;
+        let drawn = chart(&MEASURES[0], &timeline(Period::Hour, 60_000, &[0, 380, 100])).into_string();
         for part in [
             r#"<polyline points="375,1000 625,50 875,750 ">"#,
             "<span>400</span><span>200</span><span>0</span>",
@@ -325,7 +325,7 @@ mod tests {
         for values in [&[][..], &[0], &[u64::MAX; 360]] {
             for (period, step_ms) in [(Period::Hour, 0), (Period::Hour, 10_000), (Period::Week, 10_000)] {
                 for measure in &MEASURES {
-                    let drawn = chart(measure, &timeline(period, step_ms, values)).0;
+                    let drawn = chart(measure, &timeline(period, step_ms, values)).into_string();
                     assert!(!drawn.contains("NaN") && drawn.len() < 30_000, "{drawn}");
                 }
             }

@@ -1,6 +1,6 @@
 //! Renders the runbook and the guide pages that it links to. Their Markdown is embedded in the binary.
 
-use maud::{Markup, PreEscaped};
+use maud::Html;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use cairn_proto::shell::quote;
@@ -34,7 +34,7 @@ pub(crate) fn title(page: &str) -> &str {
 
 /// Renders the section of the troubleshooting runbook for the health problem `code`, with `subject` (the affected
 /// object, such as a node name) substituted into its example commands. Returns `None` if there is no such section.
-pub(crate) fn section(code: &str, subject: &str) -> Option<Markup> {
+pub(crate) fn section(code: &str, subject: &str) -> Option<Html> {
     let (name, runbook) = PAGES[0];
     let (_, rest) = runbook.split_once(&format!("\n### {code}\n"))?;
     Some(render(name, rest.split("\n##").next()?, subject))
@@ -60,7 +60,7 @@ fn anchor(line: &str) -> String {
 
 /// Renders the guide page `name` from `markdown` to HTML. The placeholder `$SUBJECT` is replaced by `subject` (the name
 /// of the object that a health problem concerns) after parsing, so that the name cannot inject markup.
-pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
+pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Html {
     let mut page = String::new();
     let mut is_linked = false;
     let events = Parser::new_ext(markdown, Options::ENABLE_TABLES).into_offset_iter();
@@ -87,7 +87,7 @@ pub(crate) fn render(name: &str, markdown: &str, subject: &str) -> Markup {
         Some(event)
     });
     pulldown_cmark::html::push_html(&mut page, events);
-    PreEscaped(page)
+    Html::from_already_escaped(page)
 }
 
 #[cfg(test)]
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn each_problem_has_its_own_section() {
         for code in ProblemCode::ALL {
-            let shown = section(code.as_str(), "host-2").unwrap().0;
+            let shown = section(code.as_str(), "host-2").unwrap().into_string();
             assert_eq!(shown.matches("<strong>Risk:").count(), 1, "{shown}");
             assert!(!shown.contains("$SUBJECT"), "{shown}");
         }
@@ -107,13 +107,13 @@ mod tests {
 
     #[test]
     fn substituted_subject_is_html_escaped_and_shell_quoted() {
-        let shown = render("qos", "`drain $SUBJECT`", "`<b>; reboot").0;
+        let shown = render("qos", "`drain $SUBJECT`", "`<b>; reboot").into_string();
         assert_eq!(shown, "<p><code>drain '`&lt;b&gt;; reboot'</code></p>\n");
     }
 
     #[test]
     fn links_stay_within_the_console() {
-        let shown = render("qos", "## A `b`\n[c](space.md#d) [e](https://example.org)", "").0;
+        let shown = render("qos", "## A `b`\n[c](space.md#d) [e](https://example.org)", "").into_string();
         assert_eq!(
             shown,
             "<h2 id=\"a-b\">A <code>b</code></h2>\n<p><a href=\"guide?name=space#d\">c</a> e</p>\n"

@@ -2,10 +2,10 @@
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
-use axum::response::{Html, IntoResponse as _, Response};
+use axum::response::{self, IntoResponse as _, Response};
 use cairn_api::FreeText;
 use cairn_ops::{Failure, FailureKind};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::cache::PageContext;
 use crate::limits::LONG_WAIT;
@@ -37,14 +37,14 @@ const SECTIONS: [(&str, &str, &str, &str); 14] = [
 pub(crate) struct Page {
     pub(crate) section: &'static str,
     pub(crate) title: String,
-    pub(crate) body: Markup,
+    pub(crate) body: Html,
     pub(crate) code: StatusCode,
     /// Whether the page refreshes itself periodically in the browser.
     pub(crate) is_live: bool,
 }
 
 impl Page {
-    pub(crate) fn new(section: &'static str, title: &str, body: Markup) -> Page {
+    pub(crate) fn new(section: &'static str, title: &str, body: Html) -> Page {
         Page {
             section,
             title: title.to_string(),
@@ -71,7 +71,7 @@ impl Page {
 
 pub(crate) fn render(visit: &PageContext<'_>, page: Page) -> Response {
     // Do not auto-reload pages with input fields: a reload would discard what the user has typed.
-    let reloads = page.is_live && !page.body.0.contains("<input");
+    let reloads = page.is_live && !page.body.clone().into_string().contains("<input");
     let body = html! { body data-live[page.is_live] {
         a.skip href="#main" { "Skip to content" }
         (sidebar(visit, &page))
@@ -87,7 +87,7 @@ pub(crate) fn render(visit: &PageContext<'_>, page: Page) -> Response {
     document(page.code, &page.title, reloads, body)
 }
 
-fn unreachable_banner(visit: &PageContext<'_>) -> Markup {
+fn unreachable_banner(visit: &PageContext<'_>) -> Html {
     html! { @if visit.outage.as_ref().is_some_and(|it| it.kind != FailureKind::Denied) {
         div.banner.bad id="away" {
             b { "The metadata servers are not responding. " }
@@ -103,7 +103,7 @@ fn unreachable_banner(visit: &PageContext<'_>) -> Markup {
     } }
 }
 
-fn sidebar(visit: &PageContext<'_>, page: &Page) -> Markup {
+fn sidebar(visit: &PageContext<'_>, page: &Page) -> Html {
     let key = visit.console.config.meta.identity().key();
     let problems = visit.status.as_ref().map_or(0, |it| it.problems.len());
     html! { aside.sidebar {
@@ -126,11 +126,11 @@ fn sidebar(visit: &PageContext<'_>, page: &Page) -> Markup {
     } }
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! { a.brand href="./" { img src="icon.svg" alt="" width="24" height="24"; "Cairn" } }
 }
 
-pub(crate) fn sign_in(code: StatusCode, title: &str, content: Markup) -> Response {
+pub(crate) fn sign_in(code: StatusCode, title: &str, content: Html) -> Response {
     let body = html! { body.outside { main.card { (brand()) h1 { (title) } (content) } } };
     document(code, title, false, body)
 }
@@ -143,7 +143,7 @@ pub(crate) fn public_guide(name: &str) -> Response {
     document(StatusCode::OK, guide::title(page), false, body)
 }
 
-fn document(code: StatusCode, title: &str, reloads: bool, body: Markup) -> Response {
+fn document(code: StatusCode, title: &str, reloads: bool, body: Html) -> Response {
     let page = html! { (DOCTYPE) html lang="en" {
         head {
             meta charset="utf-8";
@@ -158,7 +158,7 @@ fn document(code: StatusCode, title: &str, reloads: bool, body: Markup) -> Respo
     } };
     // `maud` escapes markup. This additionally escapes control characters, such as those that reverse the text
     // direction.
-    (code, Html(FreeText(&page.0).escaped())).into_response()
+    (code, response::Html(FreeText(&page.into_string()).escaped())).into_response()
 }
 
 /// Returns the static asset `name` (stylesheet, script or icon), or `None` if there is no such asset. Assets need no

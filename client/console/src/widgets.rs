@@ -6,23 +6,28 @@ use std::fmt::Debug;
 use cairn_api::admin::{Health, IoLoad, State};
 use cairn_ops::Failure;
 use cairn_proto::units::utc;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use crate::params::{Params, link};
 use crate::text;
 
-pub(crate) fn card(title: &str, aside: impl Render, body: Markup) -> Markup {
+pub(crate) fn card(title: &str, aside: impl ToHtml, body: Html) -> Html {
     html! { section.card { header { h2 { (title) } div.aside { (aside) } } (body) } }
 }
 
-pub(crate) fn heading(title: &str, about: impl Render, tools: impl Render) -> Markup {
+pub(crate) fn heading(title: &str, about: impl ToHtml, tools: impl ToHtml) -> Html {
     html! { header.heading { div { h1 { (title) } p { (about) } } div.tools { (tools) } } }
 }
 
+/// Whether `fragment` renders as nothing.
+pub(crate) fn is_empty(fragment: &Html) -> bool {
+    fragment.clone().into_string().is_empty()
+}
+
 /// Renders a table, or the message `none` if `rows` is empty. A heading that starts with `>` is right-aligned.
-pub(crate) fn table(headings: &[&str], none: &str, rows: Markup) -> Markup {
+pub(crate) fn table(headings: &[&str], none: &str, rows: Html) -> Html {
     html! {
-        @if rows.0.is_empty() { p.empty { (prose(none)) } } @else {
+        @if is_empty(&rows) { p.empty { (prose(none)) } } @else {
             div.scroll { table {
                 thead { tr { @for it in headings { th.num[it.starts_with('>')] { (it.trim_start_matches('>')) } } } }
                 tbody { (rows) }
@@ -32,31 +37,31 @@ pub(crate) fn table(headings: &[&str], none: &str, rows: Markup) -> Markup {
 }
 
 /// Renders a name/value entry of an HTML `dl` list, or nothing if `value` is empty.
-pub(crate) fn fact(name: &str, value: impl Render) -> Markup {
-    let value = value.render();
-    html! { @if !value.0.is_empty() { div { dt { (name) } dd { (value) } } } }
+pub(crate) fn fact(name: &str, value: impl ToHtml) -> Html {
+    let value = value.to_html();
+    html! { @if !is_empty(&value) { div { dt { (name) } dd { (value) } } } }
 }
 
 /// Renders a text message as HTML, with text between backticks formatted as code.
-pub(crate) fn prose(message: &str) -> Markup {
+pub(crate) fn prose(message: &str) -> Html {
     html! { @for (index, part) in message.split('`').enumerate() {
         @if index % 2 == 1 { code { (part) } } @else { (part) }
     } }
 }
 
 /// Renders a cause as one line. The rest of the message is shown on demand.
-pub(crate) fn cause(message: &str) -> Markup {
+pub(crate) fn cause(message: &str) -> Html {
     cause_with(message, html! {})
 }
 
 /// Like [`cause`], with further `details` below the message.
-pub(crate) fn cause_with(message: &str, details: Markup) -> Markup {
+pub(crate) fn cause_with(message: &str, details: Html) -> Html {
     let headline = text::headline(message);
     let rest = &message[headline.len()..];
     // A sentence that had to be cut is repeated in full.
     let rest = rest.strip_prefix(['.', '\n']).unwrap_or(message);
     html! {
-        @if headline == message && details.0.is_empty() { p { (prose(message)) } } @else {
+        @if headline == message && is_empty(&details) { p { (prose(message)) } } @else {
             details.cause {
                 summary { span { (prose(headline)) } }
                 @if headline != message { p { (prose(rest)) } }
@@ -66,13 +71,13 @@ pub(crate) fn cause_with(message: &str, details: Markup) -> Markup {
     }
 }
 
-pub(crate) fn failure(failure: &Failure) -> Markup {
+pub(crate) fn failure(failure: &Failure) -> Html {
     html! { div.empty { p { (prose(&failure.message)) } @if let Some(hint) = &failure.hint { p { (prose(hint)) } } } }
 }
 
 /// Renders a coloured status badge labelled `text`. `tone` is the CSS class that selects the colour: `good`, `warn`,
 /// `bad` or `calm` (neutral).
-pub(crate) fn badge(tone: &str, text: &str) -> Markup {
+pub(crate) fn badge(tone: &str, text: &str) -> Html {
     html! { span class={ "badge " (tone) } { (text) } }
 }
 
@@ -81,7 +86,7 @@ pub(crate) fn word(variant: impl Debug) -> String {
     format!("{variant:?}").to_lowercase()
 }
 
-pub(crate) fn state(state: State) -> Markup {
+pub(crate) fn state(state: State) -> Html {
     let tone = match state {
         State::Up => "good",
         State::Down | State::Failed => "bad",
@@ -90,7 +95,7 @@ pub(crate) fn state(state: State) -> Markup {
     badge(tone, &word(state))
 }
 
-pub(crate) fn health(health: Health) -> Markup {
+pub(crate) fn health(health: Health) -> Html {
     let tone = match health {
         Health::Healthy => "good",
         Health::Degraded => "warn",
@@ -100,7 +105,7 @@ pub(crate) fn health(health: Health) -> Markup {
     badge(tone, &word(health))
 }
 
-pub(crate) fn bar(tone: &str, percent: u64) -> Markup {
+pub(crate) fn bar(tone: &str, percent: u64) -> Html {
     html! { svg class={ "bar " (tone) } aria-hidden="true" { rect width={ (percent.min(100)) "%" } height="100%" {} } }
 }
 
@@ -113,21 +118,21 @@ pub(crate) fn fullness(percent: u64) -> &'static str {
     }
 }
 
-pub(crate) fn time(unix_ms: u64) -> Markup {
+pub(crate) fn time(unix_ms: u64) -> Html {
     html! { span.time title=(utc(unix_ms)) { (text::relative(unix_ms)) } }
 }
 
 /// Renders a link to the detail page of the volume, node or host `name`. `page` is `volume`, `node` or `host`.
-pub(crate) fn named(page: &str, name: &str) -> Markup {
+pub(crate) fn named(page: &str, name: &str) -> Html {
     html! { a.name href=(link(page, &[("name", name)])) { (name) } }
 }
 
-pub(crate) fn device_link(uuid: &str) -> Markup {
+pub(crate) fn device_link(uuid: &str) -> Html {
     html! { a.name.mono href=(link("device", &[("name", uuid)])) { (format!("{uuid:.8}")) } }
 }
 
 /// Renders three table cells with the IOPS, bandwidth and latency of `load`, or dashes if it is `None`.
-pub(crate) fn load_cells(load: Option<IoLoad>) -> Markup {
+pub(crate) fn load_cells(load: Option<IoLoad>) -> Html {
     html! {
         @if let Some(it) = load {
             td.num { (text::number(it.iops)) }
@@ -141,7 +146,7 @@ pub(crate) fn load_cells(load: Option<IoLoad>) -> Markup {
 
 /// Renders a row of links, each of which sets the query parameter `key` to one of `labels` in lower case. The first
 /// label is the default.
-pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -> Markup {
+pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -> Html {
     let chosen = labels
         .iter()
         .position(|it| it.to_lowercase() == params.get(key))
@@ -156,7 +161,7 @@ pub(crate) fn switch(params: &Params, title: &str, key: &str, labels: &[&str]) -
 }
 
 /// Renders a search form that sets the query parameter `q` and preserves the parameters named in `kept`.
-pub(crate) fn search(params: &Params, label: &str, kept: &[&str]) -> Markup {
+pub(crate) fn search(params: &Params, label: &str, kept: &[&str]) -> Html {
     html! { form.search role="search" {
         input type="search" name="q" value=(params.get("q")) placeholder=(label) aria-label=(label);
         @for key in kept.iter().filter(|key| !params.get(key).is_empty()) {
@@ -167,7 +172,7 @@ pub(crate) fn search(params: &Params, label: &str, kept: &[&str]) -> Markup {
 
 /// Paginates `items` with `size` items per page. Returns the items selected by the `page` parameter, and the
 /// previous/next links.
-pub(crate) fn paged<'a, T>(params: &Params, items: &'a [T], size: usize) -> (&'a [T], Markup) {
+pub(crate) fn paged<'a, T>(params: &Params, items: &'a [T], size: usize) -> (&'a [T], Html) {
     let pages = items.len().div_ceil(size).max(1);
     let page = params.get("page").parse::<usize>().unwrap_or(1).clamp(1, pages);
     let start = (page - 1) * size;
@@ -182,6 +187,6 @@ pub(crate) fn paged<'a, T>(params: &Params, items: &'a [T], size: usize) -> (&'a
 }
 
 /// Renders "and N more" for a list that shows only `shown` of `all` items, or nothing if the list is complete.
-pub(crate) fn rest(all: usize, shown: usize) -> Markup {
+pub(crate) fn rest(all: usize, shown: usize) -> Html {
     html! { @if all > shown { p.note { "and " (text::number((all - shown) as u64)) " more" } } }
 }

@@ -28,7 +28,7 @@ impl Kek {
         let digits: &[u8; 64] = text.trim_ascii().try_into().ok()?;
         let mut kek = Kek(Zeroizing::new([0; 32]));
         let digit = |c: u8| char::from(c).to_digit(16);
-        for (byte, pair) in kek.0.iter_mut().zip(digits.chunks_exact(2)) {
+        for (byte, pair) in kek.0.iter_mut().zip(digits.as_chunks::<2>().0.iter()) {
             *byte = (digit(pair[0])? * 16 + digit(pair[1])?) as u8;
         }
         Some(kek)

@@ -215,7 +215,7 @@ pub enum Event {
 }
 
 /// A list of connections, stored inline for up to three, so that a write to three replicas needs no allocation.
-pub type Conns = smallvec::SmallVec<[ConnId; 3]>;
+pub type Conns = smallvec::SmallVec<ConnId, 3>;
 
 /// An output of the client core. The driver must execute actions in the order in which they are returned.
 #[derive(Clone, Debug)]

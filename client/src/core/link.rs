@@ -5,7 +5,6 @@ use cairn_api::internal::PathFault;
 use cairn_proto::ids::{CommitSeq, DeviceId};
 use cairn_proto::message::{Damaged, Envelope, Hello, Message, PeerLimits, Purpose, features};
 use cairn_proto::replication::{self, RequestId};
-use smallvec::smallvec;
 
 use super::api::{Action, ConnId, Conns, VolumeHandle};
 use super::device::{InFlight, Link};
@@ -80,7 +79,7 @@ impl ClientCore {
         };
         let hello = Message::Hello(self.hello(id));
         self.actions.push_back(Action::Send {
-            to: smallvec![conn],
+            to: [conn].into(),
             envelope: Envelope::new(Correlation(0), hello),
         });
     }
@@ -131,7 +130,7 @@ impl ClientCore {
         let notice = Message::TestOnly(Default::default());
         if ours.common_version(theirs) >= Some(notice.first_version()) {
             self.actions.push_back(Action::Send {
-                to: smallvec![conn],
+                to: [conn].into(),
                 envelope: Envelope::new(Correlation(0), notice),
             });
         }
@@ -208,7 +207,7 @@ impl ClientCore {
         let Link::Up { conn } = device.link else { return };
         while let Some(envelope) = device.next_queued(now) {
             self.actions.push_back(Action::Send {
-                to: smallvec![conn],
+                to: [conn].into(),
                 envelope,
             });
         }
@@ -335,7 +334,7 @@ impl ClientCore {
                 let device = self.devices.get_mut(&id).expect("the caller has it");
                 if let Some((conn, envelope)) = device.ping(now, &limits, correlation) {
                     self.actions.push_back(Action::Send {
-                        to: smallvec![conn],
+                        to: [conn].into(),
                         envelope,
                     });
                 }

@@ -11,7 +11,6 @@ use cairn_proto::ids::DeviceId;
 use cairn_proto::message::{Envelope, Message, Padding};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
-use smallvec::smallvec;
 
 use super::ClientCore;
 use super::api::{Action, ConnId};
@@ -71,7 +70,7 @@ impl ClientCore {
         let device = self.devices.get_mut(&id).expect("the caller has it");
         device.path.echo_at = Some(self.now + ECHO_INTERVAL);
         if let Some(conn) = device.admit(self.now, None, &envelope) {
-            let to = smallvec![conn];
+            let to = [conn].into();
             self.actions.push_back(Action::Send { to, envelope });
         }
     }

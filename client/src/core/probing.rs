@@ -8,7 +8,6 @@ use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::message::{Envelope, Hello, Message, Purpose};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{OpToken, Operation};
-use smallvec::smallvec;
 
 use super::ClientCore;
 use super::api::{Action, ConnId, DeviceEntry, MetaCall, MetaError, MetaReply, VolumeHandle};
@@ -177,7 +176,7 @@ impl ClientCore {
             ..self.hello(device)
         };
         self.actions.push_back(Action::Send {
-            to: smallvec![conn],
+            to: [conn].into(),
             envelope: Envelope::new(Correlation(0), Message::Hello(hello)),
         });
     }

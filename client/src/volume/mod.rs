@@ -156,7 +156,7 @@ struct Op {
     /// Set once full devices have refused this operation.
     space_wait: Option<no_space::SpaceWait>,
     /// The data that this operation has read, with one entry per piece (per-chunk part), in order.
-    read: SmallVec<[Vec<Bytes>; 1]>,
+    read: SmallVec<Vec<Bytes>, 1>,
     /// The results of a block status query, with one entry per chunk. Each is a list of `(block count, is data)` pairs;
     /// in a query for changes, the flag means changed.
     status: Vec<Vec<(u32, bool)>>,

@@ -103,7 +103,7 @@ impl RangeLock {
     ) -> Vec<PieceKey> {
         let entries = self.chunks[&range.chunk()].iter();
         let mut entries = entries.skip_while(|entry| entry.piece != Some(holder));
-        let mut chain: SmallVec<[&Entry; 16]> = entries.next().into_iter().collect();
+        let mut chain: SmallVec<&Entry, 16> = entries.next().into_iter().collect();
         for entry in entries.filter(|entry| entry.blockers > 0) {
             let awaited = chain.iter().rev().take_while(|link| link.conflicts(entry));
             if awaited.count() == entry.blockers && entry.piece.is_some_and(&mut accept) {

@@ -46,7 +46,7 @@ pub(crate) struct RemotePeer {
 pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sender<io::Result<Connection>>) {
     let places = Arc::<Mutex<ConnectionSlots>>::default();
     let mut handshakes = JoinSet::new();
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         let Ok((tcp, from)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;

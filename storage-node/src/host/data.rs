@@ -241,7 +241,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if self.config.planted.is(Planted::ChecksumUnverified) {
             return Ok(());
         }
-        for ((index, stated), content) in blocks.zip(bytes.chunks_exact(BLOCK_BYTES)) {
+        for ((index, stated), content) in blocks.zip(bytes.as_chunks::<BLOCK_BYTES>().0.iter()) {
             let block = range.volume_block(index);
             let computed = block_checksum(volume, block, content);
             if computed != stated {

@@ -97,7 +97,7 @@ impl CodecInput {
                 CodecOutput::Compressed(blocks.iter().map(|(slot, block)| (*slot, compress(block))).collect())
             }
             CodecInput::Decode(blocks, mut content) => {
-                let pairs = blocks.iter().zip(content.chunks_exact_mut(BLOCK_BYTES));
+                let pairs = blocks.iter().zip(content.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut());
                 let intact = pairs.map(|(block, out)| block.decode_into(out)).collect();
                 CodecOutput::Decoded(intact, content.freeze())
             }

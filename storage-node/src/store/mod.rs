@@ -52,7 +52,7 @@ pub use status::{
 };
 
 /// A list that usually has one element, which is stored inline without a heap allocation.
-type InlineVec<T> = smallvec::SmallVec<[T; 1]>;
+type InlineVec<T> = smallvec::SmallVec<T, 1>;
 
 /// The block store of one device: a state machine that keeps replicas durably and does no I/O itself.
 ///

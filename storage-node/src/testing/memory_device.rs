@@ -477,8 +477,10 @@ impl MemoryDevice {
         for (new, at) in blocks_of(buffers).zip(at.0..) {
             let mut content = BlockBuf::copied_from(self.peek(DeviceBlock(at)));
             for (old, new) in content
-                .chunks_exact_mut(SECTOR_BYTES)
-                .zip(as_array(new.as_ref()).chunks_exact(SECTOR_BYTES))
+                .as_chunks_mut::<SECTOR_BYTES>()
+                .0
+                .iter_mut()
+                .zip(as_array(new.as_ref()).as_chunks::<SECTOR_BYTES>().0.iter())
             {
                 if prng.chance(1, 2) {
                     old.copy_from_slice(new);
@@ -540,7 +542,7 @@ fn write_blocks(buffers: &[Bytes]) -> u64 {
 /// Splits the buffers of a write into blocks.
 fn blocks_of(buffers: &[Bytes]) -> impl Iterator<Item = Block> {
     buffers.iter().flat_map(|buffer| {
-        let blocks = buffer.chunks_exact(BLOCK_BYTES);
+        let blocks = buffer.as_chunks::<BLOCK_BYTES>().0.iter();
         blocks.map(|block| (*block != ZEROES).then(|| buffer.slice_ref(block)))
     })
 }

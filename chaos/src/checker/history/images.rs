@@ -124,9 +124,9 @@ impl History {
     /// Records a snapshot read of whole blocks, starting at `first`. Fails if an earlier read returned different data.
     pub fn saw(&mut self, now: Time, id: ImageId, first: u64, bytes: &[u8]) -> Result<(), Violation> {
         let line = self.line_of(self.images.all[id.0].volume);
-        for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK_BYTES)) {
+        for (block, bytes) in (first..).zip(bytes.as_chunks::<BLOCK_BYTES>().0.iter()) {
             let mut content = [ZEROES; SECTORS_PER_BLOCK];
-            for (at, sector) in bytes.chunks_exact(SECTOR_BYTES).enumerate() {
+            for (at, sector) in bytes.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
                 content[at] = writer_in(&line, block * SECTORS_PER_BLOCK as u64 + at as u64, sector)
                     .map_err(|words| self.broken("reads return what was written", now, (line[0], block), &words))?;
             }

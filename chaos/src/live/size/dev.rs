@@ -163,7 +163,7 @@ impl Run {
             let status = ask(&self.dev, &["status"]);
             let is_healed = status["problems"] == Value::Array(Vec::new()) && status["repairs"] == 0;
             if is_healed || begun.elapsed() > WELL_BOUND * 5 {
-                break Some(status["problems"].to_string()).filter(|_| !is_healed);
+                break (!is_healed).then(|| status["problems"].to_string());
             }
             stop::check()?;
             std::thread::sleep(STATUS_PAUSE);

@@ -15,11 +15,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, TimeOrNow, WriteFlags,
+    BackgroundSession, Config, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext,
+    Session, SetAttr, WriteFlags,
 };
-use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use tempfile::TempDir;
@@ -349,6 +349,12 @@ fn reply_attributes(reply: ReplyAttr, result: io::Result<FileAttr>) {
 }
 
 impl Filesystem for Passthrough {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // With asynchronous direct I/O, the kernel would turn a write that fails half-way into `EIO`.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        Ok(())
+    }
+
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         reply_entry(reply, self.at(parent, name, State::look_up));
     }
@@ -357,24 +363,8 @@ impl Filesystem for Passthrough {
         reply_attributes(reply, lock(&self.0).attributes(inode));
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, inode: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+        let (mode, size) = (changes.mode.map(|mode| mode.bits().into()), changes.size);
         let state = lock(&self.0);
         let changed = state.path(inode).and_then(|path| {
             mode.map_or(Ok(()), |mode| fs::set_permissions(&path, Permissions::from_mode(mode)))?;
@@ -383,7 +373,17 @@ impl Filesystem for Passthrough {
         reply_attributes(reply, changed.and_then(|()| state.attributes(inode)));
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        _: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let made = self.at(parent, name, |state, path| {
             state.step(&path)?;
             fs::create_dir(&path)?;
@@ -414,6 +414,7 @@ impl Filesystem for Passthrough {
         new_parent: INodeNo,
         new_name: &OsStr,
         _: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let renamed = self.at(parent, name, |state, from| {
@@ -423,15 +424,27 @@ impl Filesystem for Passthrough {
         reply_empty(reply, renamed);
     }
 
-    fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         match lock(&self.0).open(inode) {
             Ok(handle) => reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO),
             Err(error) => reply.error(error.into()),
         }
     }
 
-    fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, reply: ReplyCreate) {
-        match self.at(parent, name, |state, path| state.create(path, mode)) {
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
+        match self.at(parent, name, |state, path| state.create(path, mode.bits().into())) {
             Ok((found, handle)) => reply.created(&TTL, &found, Generation(0), handle, FopenFlags::FOPEN_DIRECT_IO),
             Err(error) => reply.error(error.into()),
         }
@@ -487,9 +500,18 @@ impl Filesystem for Passthrough {
     }
 
     /// Allocates nothing, because the steps and not the blocks decide when the space runs out.
-    fn fallocate(&self, _: &Request, _: INodeNo, _: FileHandle, _: u64, _: u64, mode: i32, reply: ReplyEmpty) {
+    fn fallocate(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        _: u64,
+        _: u64,
+        mode: FallocateFlags,
+        reply: ReplyEmpty,
+    ) {
         let result = match lock(&self.0).shortage {
-            _ if mode.cast_unsigned() != FallocateFlags::KEEP_SIZE.bits() => Err(Errno::OPNOTSUPP.into()),
+            _ if mode != FallocateFlags::FALLOC_FL_KEEP_SIZE => Err(Errno::OPNOTSUPP.into()),
             Some(Shortage::Lasting) => Err(Errno::NOSPC.into()),
             _ => Ok(()),
         };

@@ -27,7 +27,7 @@ pub(crate) fn rot(device: &Path, contents: &[&[u8]]) {
     let length = file.metadata().unwrap().len();
     for start in (0..length).step_by(piece.len()) {
         let count = file.read_at(&mut piece, start).unwrap();
-        for (i, block) in piece[..count].chunks_exact(BLOCK).enumerate() {
+        for (i, block) in piece[..count].as_chunks::<BLOCK>().0.iter().enumerate() {
             if let Some(found) = wanted.iter().position(|content| *content == block) {
                 wanted.swap_remove(found);
                 let at = start + (i * BLOCK) as u64 + 100;

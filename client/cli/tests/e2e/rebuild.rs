@@ -466,9 +466,9 @@ impl Scattered {
     fn check(&mut self) {
         for first in (0..Self::BLOCKS).step_by(Self::SPAN as usize) {
             let read = self.nbd.read(first * BLOCK, (Self::SPAN * BLOCK) as u32);
-            for (block, data) in (first..).zip(read.chunks_exact(BLOCK as usize)) {
+            for (block, data) in (first..).zip(read.as_chunks::<{ BLOCK as usize }>().0.iter()) {
                 assert!(
-                    data == content(block, self.stamps[block as usize]),
+                    data[..] == content(block, self.stamps[block as usize]),
                     "block {block} differs"
                 );
             }

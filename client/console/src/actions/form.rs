@@ -1,7 +1,7 @@
 //! Renders the button and the form of a console action.
 
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::catalog::{Bulk, Danger, Field, selection_name};
 use super::menus::{self, Menu};
@@ -21,12 +21,12 @@ fn named_action(id: &str) -> &'static Action {
 
 /// Renders the button that opens the form of the action `id` for the object named `on` (such as a volume or node).
 /// Renders nothing if the roles of the console's credential do not allow the action.
-pub(crate) fn button(visit: &PageContext<'_>, id: &str, on: &str) -> Markup {
+pub(crate) fn button(visit: &PageContext<'_>, id: &str, on: &str) -> Html {
     button_with(visit, id, named_action(id).label, on, &[])
 }
 
 /// Like [`button`], but with its own `label`, and with initial `values` for the fields of the form.
-pub(crate) fn button_with(visit: &PageContext<'_>, id: &str, label: &str, on: &str, values: &[(&str, &str)]) -> Markup {
+pub(crate) fn button_with(visit: &PageContext<'_>, id: &str, label: &str, on: &str, values: &[(&str, &str)]) -> Html {
     let action = named_action(id);
     let address = link("do", &[&[("what", id), ("on", on)][..], values].concat());
     html! { @if visit.is_allowed(action.call) {
@@ -35,7 +35,7 @@ pub(crate) fn button_with(visit: &PageContext<'_>, id: &str, label: &str, on: &s
 }
 
 /// Renders the submit buttons of a form whose checkboxes `on` select volumes. Empty if the roles allow none.
-pub(crate) fn bulk_buttons(visit: &PageContext<'_>) -> Markup {
+pub(crate) fn bulk_buttons(visit: &PageContext<'_>) -> Html {
     let actions = BULK_ACTIONS.into_iter().map(named_action);
     html! { @for it in actions.filter(|it| it.bulk != Bulk::Refused && visit.is_allowed(it.call)) {
         button.danger[it.danger != Danger::None] name="what" value=(it.id) { (it.label) }
@@ -50,7 +50,7 @@ pub(crate) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
 }
 
 /// Renders the form of `action`, with the `banners` of an earlier attempt above it.
-pub(super) async fn render(visit: &PageContext<'_>, action: &Action, subjects: &[&str], banners: Markup) -> Page {
+pub(super) async fn render(visit: &PageContext<'_>, action: &Action, subjects: &[&str], banners: Html) -> Page {
     let sent = &visit.params;
     let name = selection_name(subjects);
     let title = format!("{} {name}", action.label);
@@ -103,7 +103,7 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, subjects: &
     }
 }
 
-fn field(action: &Action, (key, label, example): &Field, value: &str, menu: Option<Menu>, is_first: bool) -> Markup {
+fn field(action: &Action, (key, label, example): &Field, value: &str, menu: Option<Menu>, is_first: bool) -> Html {
     let is_required = action.needs(key);
     html! {
         @if label.is_empty() { input type="hidden" name=(key) value=(value); }
@@ -122,7 +122,7 @@ fn field(action: &Action, (key, label, example): &Field, value: &str, menu: Opti
     }
 }
 
-fn options(menu: &Menu, value: &str, is_required: bool) -> Markup {
+fn options(menu: &Menu, value: &str, is_required: bool) -> Html {
     let is_unlisted = !value.is_empty() && !menu.choices.iter().any(|it| it == value);
     html! {
         option value="" {

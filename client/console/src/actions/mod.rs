@@ -20,7 +20,7 @@ use cairn_ops::{Failure, FailureKind};
 use catalog::Action;
 pub use catalog::examples;
 pub(crate) use form::{bulk_buttons, button, button_with, page};
-use maud::{Markup, html};
+use maud::{Html, html};
 pub(crate) use schedule::schedule_buttons;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
@@ -38,7 +38,7 @@ static COMMAND_PERMITS: Semaphore = Semaphore::const_new(COMMANDS_MAX);
 /// Runs the `cairn` commands behind console actions (submitted forms that change the cluster), with limited
 /// concurrency, and keeps the output of the most recent ones for display.
 pub(crate) struct Runner {
-    outcomes: Mutex<VecDeque<(u64, Instant, Markup)>>,
+    outcomes: Mutex<VecDeque<(u64, Instant, Html)>>,
 }
 
 fn command_line(args: &[String]) -> String {
@@ -56,7 +56,7 @@ impl Runner {
 
     /// Returns an HTML banner with the output of a finished `cairn` command. `number` is the id that `keep` returned
     /// for it. Empty if the id is unknown or the output is older than `OUTCOME_LIFETIME`.
-    pub(crate) fn outcome(&self, number: &str) -> Markup {
+    pub(crate) fn outcome(&self, number: &str) -> Html {
         let outcomes = lock(&self.outcomes);
         let found = outcomes
             .iter()
@@ -65,7 +65,7 @@ impl Runner {
     }
 
     /// Stores the banner of a finished action, and returns the id with which `outcome` retrieves it.
-    fn keep(&self, banner: Markup) -> u64 {
+    fn keep(&self, banner: Html) -> u64 {
         let mut outcomes = lock(&self.outcomes);
         let number = outcomes.front().map_or(1, |it| it.0 + 1);
         outcomes.push_front((number, Instant::now(), banner));
@@ -74,7 +74,7 @@ impl Runner {
     }
 
     /// Runs `cairn` with the arguments `args`, and returns the report of its success.
-    async fn run(&self, config: &Config, args: &[String], deadline: Instant) -> Result<Markup, Failure> {
+    async fn run(&self, config: &Config, args: &[String], deadline: Instant) -> Result<Html, Failure> {
         if Instant::now() >= deadline {
             return Err(Failure::failed("not started: the earlier commands took too long"));
         }
@@ -142,7 +142,7 @@ fn created_volume(visit: &PageContext<'_>) -> String {
 /// The results of the commands of one submitted form.
 #[derive(Default)]
 struct Results<'a> {
-    reports: Vec<Markup>,
+    reports: Vec<Html>,
     failures: Vec<Failure>,
     /// The subjects of the commands that have failed.
     remaining: Vec<&'a str>,

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::catalog::Preview;
 use crate::cache::PageContext;
@@ -11,7 +11,7 @@ use crate::pages::{find_device, find_node, mirror_facts, not_found, tenant_facts
 use crate::text;
 use crate::widgets::*;
 
-pub(super) async fn card_of(visit: &PageContext<'_>, kind: Preview, subjects: &[&str]) -> Markup {
+pub(super) async fn card_of(visit: &PageContext<'_>, kind: Preview, subjects: &[&str]) -> Html {
     let on = subjects.first().copied().unwrap_or_default();
     let body = match kind {
         _ if subjects.len() > 1 => selection(visit, subjects).await,
@@ -30,7 +30,7 @@ pub(super) async fn card_of(visit: &PageContext<'_>, kind: Preview, subjects: &[
     card(title, "", body.unwrap_or_else(|why| failure(&why)))
 }
 
-async fn selection(visit: &PageContext<'_>, names: &[&str]) -> Result<Markup, Failure> {
+async fn selection(visit: &PageContext<'_>, names: &[&str]) -> Result<Html, Failure> {
     let all = visit.volumes("").await?;
     let rows = html! { @for name in names { tr {
         td { b { (name) } }
@@ -43,7 +43,7 @@ async fn selection(visit: &PageContext<'_>, names: &[&str]) -> Result<Markup, Fa
     Ok(table(&["Volume", "VM", ">Replicas", ">Data"], "", rows))
 }
 
-async fn volume(visit: &PageContext<'_>, name: &str) -> Result<Markup, Failure> {
+async fn volume(visit: &PageContext<'_>, name: &str) -> Result<Html, Failure> {
     let volume = visit.volume(name).await?;
     Ok(html! {
         (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
@@ -54,7 +54,7 @@ async fn volume(visit: &PageContext<'_>, name: &str) -> Result<Markup, Failure> 
     })
 }
 
-async fn snapshot(visit: &PageContext<'_>, on: &str) -> Result<Markup, Failure> {
+async fn snapshot(visit: &PageContext<'_>, on: &str) -> Result<Html, Failure> {
     let (volume_name, name) = on.split_once('@').ok_or_else(|| not_found("snapshot", on))?;
     let all = visit.snapshots(volume_name).await?;
     let found = all.snapshots.iter().find(|it| it.name == name);
@@ -69,13 +69,13 @@ async fn snapshot(visit: &PageContext<'_>, on: &str) -> Result<Markup, Failure> 
     } })
 }
 
-async fn tenant(visit: &PageContext<'_>, name: &str) -> Result<Markup, Failure> {
+async fn tenant(visit: &PageContext<'_>, name: &str) -> Result<Html, Failure> {
     let all = visit.tenants().await?;
     let found = all.tenants.iter().find(|it| it.name == name);
     found.map(tenant_facts).ok_or_else(|| not_found("tenant", name))
 }
 
-async fn host(visit: &PageContext<'_>, name: &str) -> Result<Markup, Failure> {
+async fn host(visit: &PageContext<'_>, name: &str) -> Result<Html, Failure> {
     let host = visit.host(name).await?;
     let nodes = visit.nodes().await?;
     let own = host.services.iter().filter(|it| it.kind == "node");
@@ -108,7 +108,7 @@ async fn host(visit: &PageContext<'_>, name: &str) -> Result<Markup, Failure> {
     } })
 }
 
-async fn stop(visit: &PageContext<'_>, kind: Preview, on: &str) -> Result<Markup, Failure> {
+async fn stop(visit: &PageContext<'_>, kind: Preview, on: &str) -> Result<Html, Failure> {
     let nodes = visit.nodes().await?;
     let mut request = ExplainStopRequest::default();
     match kind {
@@ -119,7 +119,7 @@ async fn stop(visit: &PageContext<'_>, kind: Preview, on: &str) -> Result<Markup
     Ok(html! { dl { (impact) } })
 }
 
-async fn explain_stop(visit: &PageContext<'_>, request: ExplainStopRequest) -> Result<Markup, Failure> {
+async fn explain_stop(visit: &PageContext<'_>, request: ExplainStopRequest) -> Result<Html, Failure> {
     // Bypass the cache: an operator may power off a host based on this response.
     let meta = visit.console.config.meta.clone().with_deadline(LONG_WAIT);
     let response = meta.explain_stop(request).await;
@@ -142,7 +142,7 @@ async fn explain_stop(visit: &PageContext<'_>, request: ExplainStopRequest) -> R
     })
 }
 
-fn affected(tone: &str, some: Option<VolumeNames>) -> Markup {
+fn affected(tone: &str, some: Option<VolumeNames>) -> Html {
     let VolumeNames { count, mut names } = some.unwrap_or_default();
     names.truncate(GLANCE_MAX);
     html! { @if count == 0 { (badge("good", "none")) } @else {

@@ -4,7 +4,7 @@
 use cairn_api::admin::Schedule;
 use cairn_api::names::METADATA;
 use cairn_api::schedules::duration;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::catalog::{Action, Danger, Field, PLAIN};
 use super::form::button_with;
@@ -82,7 +82,7 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 /// Renders the buttons that edit and remove `schedule`.
-pub(crate) fn schedule_buttons(visit: &PageContext<'_>, schedule: &Schedule) -> Markup {
+pub(crate) fn schedule_buttons(visit: &PageContext<'_>, schedule: &Schedule) -> Html {
     let volume = schedule.volume.as_deref().filter(|name| *name != METADATA);
     let (set, remove) = match volume {
         Some(_) => ("set-volume-schedule", "remove-volume-schedule"),

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use cairn_trust::limits::PASSWORD_CHARS_MIN;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::layout;
 
@@ -15,7 +15,7 @@ pub(super) enum Form {
 }
 
 /// The browser omits the `SameSite=Strict` cookie when it follows a link from another site, so offer a same-site link.
-fn continue_link() -> Markup {
+fn continue_link() -> Html {
     html! { p.dim { "Already signed in? " a href="" { "Continue" } } }
 }
 

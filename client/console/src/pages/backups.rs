@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use cairn_api::admin::*;
 use cairn_api::names::METADATA;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::stored::series_link;
 use crate::actions::button;
@@ -108,7 +108,7 @@ fn entries<'a>(visit: &PageContext<'_>, series: &'a [Series], missing: &[&'a Row
     entries
 }
 
-fn entry(visit: &PageContext<'_>, entry: &Entry<'_>) -> Markup {
+fn entry(visit: &PageContext<'_>, entry: &Entry<'_>) -> Html {
     match entry {
         Entry::Series(it) => html! { tr {
             td { @if it.volume == METADATA { b { "Cluster metadata" } } @else { (named("volume", &it.volume)) } }
@@ -125,14 +125,14 @@ fn entry(visit: &PageContext<'_>, entry: &Entry<'_>) -> Markup {
 
 /// Renders the "Backups" panel of a volume's page: the time and state of the volume's latest backup in each backup
 /// store.
-pub(super) fn of_volume(series: &QueryResult<ListSeriesResponse>) -> Markup {
+pub(super) fn of_volume(series: &QueryResult<ListSeriesResponse>) -> Html {
     html! { @if let Ok(response) = series {
         @let rows = html! { @for it in &response.series { tr { (series_cells(it)) } } };
         (card("Backups", "", table(&["Store", "Last backup", "State", ""], "This volume has no backups.", rows)))
     } }
 }
 
-fn series_cells(it: &Series) -> Markup {
+fn series_cells(it: &Series) -> Html {
     html! {
         td { (it.store) }
         td { @if let Some(ms) = it.taken_unix_ms { (time(ms)) } @else { (text::DASH) } }
@@ -148,7 +148,7 @@ fn series_cells(it: &Series) -> Markup {
 }
 
 /// Renders the table of backup jobs: running jobs, the next queued ones and the most recently finished ones.
-fn jobs(visit: &PageContext<'_>, open: &[Job], recent: &[Job]) -> Markup {
+fn jobs(visit: &PageContext<'_>, open: &[Job], recent: &[Job]) -> Html {
     let with = |state| open.iter().rev().filter(move |it| it.state() == state);
     let has_ended = |it: &&Job| it.ended_unix_ms.is_some() && open.iter().all(|open| open.id != it.id);
     let shown = with(JobState::Running)
@@ -159,7 +159,7 @@ fn jobs(visit: &PageContext<'_>, open: &[Job], recent: &[Job]) -> Markup {
     table(&headings, "No jobs.", html! { @for it in shown { (job(visit, it)) } })
 }
 
-fn job(visit: &PageContext<'_>, it: &Job) -> Markup {
+fn job(visit: &PageContext<'_>, it: &Job) -> Html {
     let tone = match it.state() {
         JobState::Done => "good",
         JobState::Failed => "bad",
@@ -184,7 +184,7 @@ fn job(visit: &PageContext<'_>, it: &Job) -> Markup {
     } }
 }
 
-fn store_table(stores: &[Store]) -> Markup {
+fn store_table(stores: &[Store]) -> Html {
     let rows = html! { @for it in stores { tr {
         td { a.name href=(link("store", &[("name", &it.name)])) { (it.name) } }
         td.long { @if it.movers.is_empty() { (badge("bad", "no mover running")) } @else { (it.movers.join(", ")) } }

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{not_found, problems};
 use crate::actions::button;
@@ -57,7 +57,7 @@ fn location_text(levels: &[&str]) -> String {
     Vec::from_iter(named.map(|(level, name)| format!("{level} {name}"))).join(" · ")
 }
 
-fn node_state(node: &Node) -> Markup {
+fn node_state(node: &Node) -> Html {
     html! {
         @if node.maintenance_until_unix_ms.is_some() { (badge("calm", "maintenance")) " " }
         @if node.draining { (badge("calm", "draining")) " " }
@@ -130,7 +130,7 @@ pub(super) async fn grid(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Devices", "Devices", body))
 }
 
-fn tile(device: &Device, load: Option<&DeviceLoad>, by_latency: bool) -> Markup {
+fn tile(device: &Device, load: Option<&DeviceLoad>, by_latency: bool) -> Html {
     let percent = text::percent(device.used_bytes, device.capacity_bytes);
     let io = load
         .map(|it| text::combined_load(it.read, it.write))
@@ -224,11 +224,11 @@ pub(super) async fn device(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Devices", &title, body))
 }
 
-fn users(load: Option<&DeviceLoad>) -> Markup {
+fn users(load: Option<&DeviceLoad>) -> Html {
     let Some(load) = load else {
         return html! { p.empty { "No I/O on this device at the moment." } };
     };
-    let row = |who: Markup, percent: u32| {
+    let row = |who: Html, percent: u32| {
         html! {
             tr { td { (who) } td.gauge { (bar("", percent.into())) } td.num { (percent) " %" } }
         }
@@ -242,7 +242,7 @@ fn users(load: Option<&DeviceLoad>) -> Markup {
     }
 }
 
-fn details(device: &Device) -> Markup {
+fn details(device: &Device) -> Html {
     let replacement = format!(
         "To replace the disk, run `cairn device replace {:.8} PATH` on its host.",
         device.uuid

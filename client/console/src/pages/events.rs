@@ -3,7 +3,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cache::{PageContext, QueryResult};
 use crate::layout::Page;
@@ -49,7 +49,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Events", "Events", body))
 }
 
-fn severity(event: &Event) -> Markup {
+fn severity(event: &Event) -> Html {
     match event.severity() {
         EventSeverity::Unspecified => html! {},
         _ if event.kind == "problem-ended" => badge("good", "resolved"),
@@ -59,7 +59,7 @@ fn severity(event: &Event) -> Markup {
     }
 }
 
-pub(super) fn recent(events: &QueryResult<ListEventsResponse>, volume: &str) -> Markup {
+pub(super) fn recent(events: &QueryResult<ListEventsResponse>, volume: &str) -> Html {
     let body = match events {
         Ok(response) if response.events.is_empty() => html! { p.empty { "No recent events." } },
         Ok(response) => {

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cache::PageContext;
 use crate::layout::Page;
@@ -33,7 +33,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Exports", "Exports", body))
 }
 
-fn row(export: &Export) -> Markup {
+fn row(export: &Export) -> Html {
     html! { tr {
         td { b { (export.name) } @if let Some(address) = &export.nvme_address { p.dim { "NVMe " (address) } } }
         td { (state(export.state())) }

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::devices::is_present;
 use super::{find_node, problems};
@@ -13,7 +13,7 @@ use crate::limits::ROWS_MAX;
 use crate::text::{self, bytes};
 use crate::widgets::*;
 
-fn host_state(host: &Host) -> Markup {
+fn host_state(host: &Host) -> Html {
     let is_partly_down = host.state() == State::Up && host.services.iter().any(|it| it.state() == State::Down);
     html! {
         @if is_partly_down { (badge("warn", "partly down")) } @else { (state(host.state())) }
@@ -38,7 +38,7 @@ pub(super) async fn list(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Hosts", "Hosts", body))
 }
 
-fn row(host: &Host) -> Markup {
+fn row(host: &Host) -> Html {
     let percent = text::percent(host.used_bytes, host.capacity_bytes);
     html! { tr {
         td { (named("host", &host.name)) }
@@ -90,7 +90,7 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Hosts", name, body))
 }
 
-fn services(all: &[HostService]) -> Markup {
+fn services(all: &[HostService]) -> Html {
     let rows = html! { @for it in all.iter().take(ROWS_MAX) { tr {
         td { b { (it.kind) } }
         td { @if it.kind == "node" { (named("node", &it.name)) } @else { (it.name) } }
@@ -102,7 +102,7 @@ fn services(all: &[HostService]) -> Markup {
     html! { (table(&headings, "No service of this host has reported yet.", rows)) (rest(all.len(), ROWS_MAX)) }
 }
 
-fn disks(visit: &PageContext<'_>, all: &[&Device]) -> Markup {
+fn disks(visit: &PageContext<'_>, all: &[&Device]) -> Html {
     let (shown, pager) = paged(&visit.params, all, ROWS_MAX);
     let rows = html! { @for it in shown { tr {
         @let percent = text::percent(it.used_bytes, it.capacity_bytes);
@@ -122,7 +122,7 @@ fn disks(visit: &PageContext<'_>, all: &[&Device]) -> Markup {
     }
 }
 
-fn guests(host: &Host) -> Markup {
+fn guests(host: &Host) -> Html {
     let shown = &host.guests[..host.guests.len().min(ROWS_MAX)];
     let rows = html! { @for it in shown { tr {
         td { (it.guest.as_deref().map_or(text::DASH, text::vm_name)) }
@@ -134,7 +134,7 @@ fn guests(host: &Host) -> Markup {
     }
 }
 
-fn credentials(host: &Host) -> Markup {
+fn credentials(host: &Host) -> Html {
     html! {
         dl { @for it in host.credentials.iter().take(ROWS_MAX) {
             (fact(&it.name, html! {

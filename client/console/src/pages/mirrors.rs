@@ -3,7 +3,7 @@
 use cairn_api::MirrorCondition;
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::problems;
 use crate::actions::{button, button_with};
@@ -38,7 +38,7 @@ pub(super) async fn list(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Mirrors", "Mirrors", body))
 }
 
-fn row(it: &Mirror) -> Markup {
+fn row(it: &Mirror) -> Html {
     html! { tr {
         td { (named("mirror", &it.name)) }
         td { (it.role().as_str()) }
@@ -51,7 +51,7 @@ fn row(it: &Mirror) -> Markup {
     } }
 }
 
-fn peers(all: &[MirrorPeer]) -> Markup {
+fn peers(all: &[MirrorPeer]) -> Html {
     let rows = html! { @for it in all.iter().take(ROWS_MAX) { tr {
         td { b { (it.name) } }
         td.long { (it.movers.join(", ")) }
@@ -60,7 +60,7 @@ fn peers(all: &[MirrorPeer]) -> Markup {
     html! { (table(&["Peer", "Movers"], none, rows)) (rest(all.len(), ROWS_MAX)) }
 }
 
-fn condition(it: MirrorCondition) -> Markup {
+fn condition(it: MirrorCondition) -> Html {
     let tone = match it.severity {
         None => "good",
         Some(Severity::Critical) => "bad",
@@ -70,7 +70,7 @@ fn condition(it: MirrorCondition) -> Markup {
     badge(tone, it.text)
 }
 
-fn round(mirror: &Mirror) -> Markup {
+fn round(mirror: &Mirror) -> Html {
     html! { @if let Some(now) = &mirror.round {
         (bar("", text::percent(now.done_bytes, now.total_bytes)))
         (now.phase) " on " (mirror.mover()) ", " (text::bandwidth(now.bytes_per_second))
@@ -108,7 +108,7 @@ pub(super) async fn one(visit: &PageContext<'_>) -> Result<Page, Failure> {
 }
 
 /// Renders the buttons of the actions that the mirror's role allows.
-fn role_buttons(visit: &PageContext<'_>, mirror: &Mirror) -> Markup {
+fn role_buttons(visit: &PageContext<'_>, mirror: &Mirror) -> Html {
     let actions: &[&str] = match mirror.role() {
         MirrorRole::Primary => &["demote"],
         MirrorRole::Follower if mirror.last_point.is_none() => &["mirror-sync"],
@@ -122,7 +122,7 @@ fn role_buttons(visit: &PageContext<'_>, mirror: &Mirror) -> Markup {
 }
 
 /// Renders the roles and the last point, on which an operator bases a promotion.
-pub(crate) fn mirror_facts(mirror: &Mirror) -> Markup {
+pub(crate) fn mirror_facts(mirror: &Mirror) -> Html {
     let peer_role = html! {
         (mirror.peer_role().as_str())
         @if let Some(ms) = mirror.peer_seen_unix_ms { ", as of " (time(ms)) }
@@ -138,7 +138,7 @@ pub(crate) fn mirror_facts(mirror: &Mirror) -> Markup {
     } }
 }
 
-fn settings(mirror: &Mirror) -> Markup {
+fn settings(mirror: &Mirror) -> Html {
     let it = mirror.settings.clone().unwrap_or_default();
     let rate = it.bytes_per_second.filter(|rate| *rate > 0);
     html! { dl {
@@ -155,7 +155,7 @@ fn settings(mirror: &Mirror) -> Markup {
     } }
 }
 
-fn volumes(visit: &PageContext<'_>, mirror: &Mirror) -> Markup {
+fn volumes(visit: &PageContext<'_>, mirror: &Mirror) -> Html {
     let rows = html! { @for it in &mirror.volumes { tr {
         td { (named("volume", &it.name)) }
         td.num { (bytes(it.size_bytes)) }

@@ -1,14 +1,14 @@
 //! The card on a volume's page that lists its NVMe hosts and their paths.
 
 use cairn_api::admin::{NvmeHost, NvmeTarget, Volume};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::{button, button_with};
 use crate::cache::PageContext;
 use crate::widgets::*;
 
 /// Renders the card, unless another kind of guest uses the volume. The cluster bounds the number of hosts and paths.
-pub(super) fn of_volume(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+pub(super) fn of_volume(visit: &PageContext<'_>, volume: &Volume) -> Html {
     let body = match &volume.nvme {
         Some(target) => details(visit, &volume.name, target),
         None if volume.guest.is_some() => return html! {},
@@ -17,7 +17,7 @@ pub(super) fn of_volume(visit: &PageContext<'_>, volume: &Volume) -> Markup {
     card("NVMe over TCP", button(visit, "allow-host", &volume.name), body)
 }
 
-fn details(visit: &PageContext<'_>, volume: &str, target: &NvmeTarget) -> Markup {
+fn details(visit: &PageContext<'_>, volume: &str, target: &NvmeTarget) -> Html {
     let paths = html! { @for it in &target.paths { tr {
         td { (it.export) @if it.serving { " " span.tag { "serving" } } }
         td.mono { (it.address) }
@@ -31,7 +31,7 @@ fn details(visit: &PageContext<'_>, volume: &str, target: &NvmeTarget) -> Markup
     }
 }
 
-fn host_row(visit: &PageContext<'_>, volume: &str, host: &NvmeHost) -> Markup {
+fn host_row(visit: &PageContext<'_>, volume: &str, host: &NvmeHost) -> Html {
     let tone = if host.denied || host.unconfirmed {
         "warn"
     } else {

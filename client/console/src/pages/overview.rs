@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{events, problems, repairs};
 use crate::cache::PageContext;
@@ -138,7 +138,7 @@ fn verdict(status: &ClusterStatus, volumes: Option<&[Row]>, slow: u64) -> (&'sta
     )
 }
 
-fn figures(visit: &PageContext<'_>, status: &ClusterStatus, exports: Option<&ListExportsResponse>) -> Markup {
+fn figures(visit: &PageContext<'_>, status: &ClusterStatus, exports: Option<&ListExportsResponse>) -> Html {
     let up =
         |up: u64, all: u64| html! { b.figure.short[up < all] { (number(up)) small { " of " (number(all)) " up" } } };
     let devices = visit.is_allowed("ListNodes").then_some("devices");
@@ -165,7 +165,7 @@ fn figures(visit: &PageContext<'_>, status: &ClusterStatus, exports: Option<&Lis
     } }
 }
 
-fn busiest(loads: &ListVolumeLoadsResponse) -> Markup {
+fn busiest(loads: &ListVolumeLoadsResponse) -> Html {
     let rows = html! {
         @for it in loads.stalled.iter().take(GLANCE_MAX) {
             tr { td { (named("volume", &it.volume)) } td colspan="3" { (prose(&it.message)) } }
@@ -180,7 +180,7 @@ fn busiest(loads: &ListVolumeLoadsResponse) -> Markup {
     )
 }
 
-fn pool(pool: &Pool) -> Markup {
+fn pool(pool: &Pool) -> Html {
     let percent = text::percent(pool.used_bytes, pool.capacity_bytes);
     let forecast = pool
         .full_in_days
@@ -205,7 +205,7 @@ fn pool(pool: &Pool) -> Markup {
     }
 }
 
-fn members(status: &ClusterStatus) -> Markup {
+fn members(status: &ClusterStatus) -> Html {
     let rows = html! { @for it in &status.members { tr {
         td { "meta " (it.id) @if status.leader_id == Some(it.id) { span.tag { "leader" } } }
         td.mono.dim { (it.address) }
@@ -218,7 +218,7 @@ fn members(status: &ClusterStatus) -> Markup {
     )
 }
 
-fn versions(status: &ClusterStatus) -> Markup {
+fn versions(status: &ClusterStatus) -> Html {
     let rows = html! { @for it in &status.versions { tr {
         td.long { (it.version) @if it.feature_level > status.feature_level { span.tag { "upgrade not finished" } } }
         td.num { (it.feature_level) }

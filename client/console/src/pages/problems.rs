@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{find_device, find_node, not_found, repairs};
 use crate::actions::button;
@@ -13,7 +13,7 @@ use crate::limits::{GLANCE_MAX, ROWS_MAX};
 use crate::params::link;
 use crate::widgets::*;
 
-fn severity(problem: &Problem) -> Markup {
+fn severity(problem: &Problem) -> Html {
     match problem.severity() {
         _ if problem.mute.is_some() => badge("calm", "muted"),
         Severity::Critical => badge("bad", "critical"),
@@ -22,7 +22,7 @@ fn severity(problem: &Problem) -> Markup {
     }
 }
 
-fn mute_note(problem: &Problem) -> Markup {
+fn mute_note(problem: &Problem) -> Html {
     html! {
         @if let Some(mute) = &problem.mute {
             p.dim { "Muted by " (mute.by) ": " (mute.why) ". The mute expires " (time(mute.until_unix_ms)) "." }
@@ -30,7 +30,7 @@ fn mute_note(problem: &Problem) -> Markup {
     }
 }
 
-pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
+pub(super) fn list(problems: &[Problem], most: usize) -> Html {
     html! {
         ul.findings { @for it in problems.iter().take(most) { li {
             (severity(it))
@@ -47,7 +47,7 @@ pub(super) fn list(problems: &[Problem], most: usize) -> Markup {
 
 /// Renders a panel with the cluster's health problems and notices that concern one of `subjects`, such as node names or
 /// device UUIDs.
-pub(super) fn about(visit: &PageContext<'_>, subjects: &[&str]) -> Markup {
+pub(super) fn about(visit: &PageContext<'_>, subjects: &[&str]) -> Html {
     let all = visit.status.iter().flat_map(|it| it.problems.iter().chain(&it.notices));
     let own = Vec::from_iter(all.filter(|it| subjects.contains(&it.subject.as_str())).cloned());
     html! { div.stack { @if !own.is_empty() { (card("Problems", "", list(&own, ROWS_MAX))) } } }
@@ -58,7 +58,7 @@ pub(super) fn is_hindered(volume: &SlowVolume) -> bool {
     volume.causes.iter().any(|it| it.kind() != SlowCauseKind::Limit)
 }
 
-pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
+pub(super) fn slow_volume(volume: &SlowVolume) -> Html {
     let details = html! {
         @for (index, it) in volume.causes.iter().take(GLANCE_MAX).enumerate() { p {
             @if index > 0 { (prose(&it.message)) " " }
@@ -77,7 +77,7 @@ pub(super) fn slow_volume(volume: &SlowVolume) -> Markup {
     } }
 }
 
-pub(super) fn slow_volumes(slow: &QueryResult<SlowExplanation>, most: usize) -> Markup {
+pub(super) fn slow_volumes(slow: &QueryResult<SlowExplanation>, most: usize) -> Html {
     let volumes = slow.as_ref().map_or(&[][..], |it| &it.volumes[..]);
     let body = html! {
         ul.findings { @for it in volumes.iter().take(most) { (slow_volume(it)) } } (rest(volumes.len(), most))

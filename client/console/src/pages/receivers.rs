@@ -2,7 +2,7 @@
 
 use cairn_api::admin::Receiver;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::button;
 use crate::cache::PageContext;
@@ -23,7 +23,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Notifications", "Notifications", body))
 }
 
-fn row(visit: &PageContext<'_>, receiver: &Receiver) -> Markup {
+fn row(visit: &PageContext<'_>, receiver: &Receiver) -> Html {
     html! { tr {
         td { b { (receiver.name) } }
         td { (word(receiver.kind())) }

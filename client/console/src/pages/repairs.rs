@@ -2,14 +2,14 @@
 //! waiting for.
 
 use cairn_api::admin::*;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cache::QueryResult;
 use crate::limits::GLANCE_MAX;
 use crate::text::{self, bytes, count, span};
 use crate::widgets::*;
 
-fn row(what: Markup, doing: &str, percent: Option<u64>, left: Option<String>) -> Markup {
+fn row(what: Html, doing: &str, percent: Option<u64>, left: Option<String>) -> Html {
     html! { tr {
         td { (what) } td { (doing) }
         td.gauge { @if let Some(percent) = percent { (bar("", percent)) } }
@@ -18,7 +18,7 @@ fn row(what: Markup, doing: &str, percent: Option<u64>, left: Option<String>) ->
 }
 
 /// Renders one table row that summarises all repairs of `volume`. The row shows the state of the most advanced repair.
-fn of_volume(volume: &VolumeHealth) -> Markup {
+fn of_volume(volume: &VolumeHealth) -> Html {
     let Some(first) = volume.repairs.iter().max_by_key(|it| (it.state, it.remaining_ms)) else {
         return html! {};
     };
@@ -49,7 +49,7 @@ fn of_volume(volume: &VolumeHealth) -> Markup {
     row(named("volume", &volume.volume), &doing, percent, remaining)
 }
 
-fn of_drain(drain: &Drain) -> Markup {
+fn of_drain(drain: &Drain) -> Html {
     let doing = match drain.state() {
         DrainState::Empty => "drained: safe to remove",
         DrainState::NoPlace => "drain blocked: no other device can accept the replicas",
@@ -60,7 +60,7 @@ fn of_drain(drain: &Drain) -> Markup {
     row(what, doing, Some(percent), Some(count(drain.replicas_left, "replica")))
 }
 
-fn of_move(it: &ReplicaMove) -> Markup {
+fn of_move(it: &ReplicaMove) -> Html {
     let doing = format!("moving from {} to {} ({})", it.from_node, it.to_node, it.purpose);
     let left = it.size_bytes.map(|size| bytes(size.saturating_sub(it.copied_bytes)));
     row(
@@ -71,7 +71,7 @@ fn of_move(it: &ReplicaMove) -> Markup {
     )
 }
 
-pub(super) fn in_progress(status: &ClusterStatus, balance: Option<&Balance>) -> Markup {
+pub(super) fn in_progress(status: &ClusterStatus, balance: Option<&Balance>) -> Html {
     let is_with_host = |node: &String| status.hosts_in_maintenance.iter().any(|it| it.nodes.contains(node));
     let rows = html! {
         @for it in status.hosts_in_maintenance.iter().take(GLANCE_MAX) {
@@ -101,13 +101,13 @@ pub(super) fn in_progress(status: &ClusterStatus, balance: Option<&Balance>) -> 
         }
     };
     html! {
-        @if !rows.0.is_empty() {
+        @if !is_empty(&rows) {
             (card("Rebuilds and replica moves", total, table(&["Item", "State", "", ">Remaining"], "", rows)))
         }
     }
 }
 
-pub(super) fn reasons(heal: &QueryResult<ExplainHealResponse>) -> Markup {
+pub(super) fn reasons(heal: &QueryResult<ExplainHealResponse>) -> Html {
     // Merge replicas with the same device and reason, because many groups have the same explanation.
     let mut alike: Vec<(&ReplicaExplanation, u64)> = Vec::new();
     for it in heal.iter().flat_map(|it| &it.replicas) {

@@ -3,7 +3,7 @@
 use cairn_api::admin::*;
 use cairn_api::names::METADATA;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::{button, schedule_buttons};
 use crate::cache::PageContext;
@@ -39,7 +39,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
 }
 
 /// Renders the panel of a volume's page that shows its own schedules.
-pub(super) fn of_volume(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+pub(super) fn of_volume(visit: &PageContext<'_>, volume: &Volume) -> Html {
     let rows = html! { @for it in &volume.schedules { tr {
         td { b { (it.name) } }
         td.long { (product(it)) " " (it.describe_timing()) "; keeps " (it.describe_retention()) }
@@ -50,7 +50,7 @@ pub(super) fn of_volume(visit: &PageContext<'_>, volume: &Volume) -> Markup {
     card("Schedules", add, table(&["Schedule", "Details", ""], none, rows))
 }
 
-fn row(visit: &PageContext<'_>, it: &Schedule) -> Markup {
+fn row(visit: &PageContext<'_>, it: &Schedule) -> Html {
     html! { tr {
         td { b { (it.name) } }
         td {
@@ -78,7 +78,7 @@ fn product(schedule: &Schedule) -> String {
     }
 }
 
-fn expiries(visit: &PageContext<'_>, all: &[PendingExpiry]) -> Markup {
+fn expiries(visit: &PageContext<'_>, all: &[PendingExpiry]) -> Html {
     let rows = html! { @for it in all.iter().take(ROWS_MAX) { tr {
         td { b { (it.volume) } }
         td { (it.store) }

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::button_with;
 use crate::cache::PageContext;
@@ -54,7 +54,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Settings", "Settings", body))
 }
 
-fn profile_table(visit: &PageContext<'_>, profiles: &[Profile]) -> Markup {
+fn profile_table(visit: &PageContext<'_>, profiles: &[Profile]) -> Html {
     let (shown, pager) = paged(&visit.params, profiles, ROWS_MAX);
     let rows = html! { @for it in shown { tr {
         td { b { (it.name) } }

@@ -6,7 +6,7 @@ use cairn_api::admin::*;
 use cairn_api::names::METADATA;
 use cairn_ops::Failure;
 use cairn_proto::units::utc;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::button_with;
 use crate::cache::{PageContext, no_response};
@@ -100,7 +100,7 @@ pub(super) async fn series(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(with_data(visit, &title, body))
 }
 
-fn with_data(visit: &PageContext<'_>, title: &str, body: Markup) -> Page {
+fn with_data(visit: &PageContext<'_>, title: &str, body: Html) -> Page {
     Page {
         // An older response is shown only while a slow store is being read again.
         is_live: visit.age() > REST_MAX + LONG_WAIT,
@@ -120,7 +120,7 @@ fn without_data(title: &str, why: Failure) -> Page {
     }
 }
 
-fn unreadable(errors: &[String]) -> Markup {
+fn unreadable(errors: &[String]) -> Html {
     html! {
         @for error in errors.iter().take(GLANCE_MAX) {
             p.banner.bad { "Some backups can't be listed: " (prose(error)) }
@@ -129,7 +129,7 @@ fn unreadable(errors: &[String]) -> Markup {
     }
 }
 
-fn tags(backup: &StoredBackup) -> Markup {
+fn tags(backup: &StoredBackup) -> Html {
     html! {
         @if let Some(set) = &backup.set { span.tag { "set " (set) } }
         @if backup.foreign { span.tag { "other cluster: " (backup.made_in()) } }
@@ -137,7 +137,7 @@ fn tags(backup: &StoredBackup) -> Markup {
     }
 }
 
-fn condition(backup: &StoredBackup) -> Markup {
+fn condition(backup: &StoredBackup) -> Html {
     match backup.lost_bytes {
         _ if backup.damaged => badge("bad", "damaged"),
         0 => badge("good", "no known damage"),
@@ -145,7 +145,7 @@ fn condition(backup: &StoredBackup) -> Markup {
     }
 }
 
-fn restore_button(visit: &PageContext<'_>, backup: &StoredBackup) -> Markup {
+fn restore_button(visit: &PageContext<'_>, backup: &StoredBackup) -> Html {
     let on = format!("{}@{}", backup.volume, backup.name);
     let values = [("store", backup.store.as_str()), ("series", backup.series.as_str())];
     html! { @if backup.volume != METADATA { (button_with(visit, "restore-backup", "Restore", &on, &values)) } }

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::button;
 use crate::cache::PageContext;
@@ -40,7 +40,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Tenants", "Tenants", body))
 }
 
-fn row(visit: &PageContext<'_>, tenant: &Tenant) -> Markup {
+fn row(visit: &PageContext<'_>, tenant: &Tenant) -> Html {
     let quotas = tenant.quotas.unwrap_or_default();
     html! { tr {
         td {
@@ -58,7 +58,7 @@ fn row(visit: &PageContext<'_>, tenant: &Tenant) -> Markup {
 }
 
 /// Renders the usage and quotas of `tenant` as a list.
-pub(crate) fn tenant_facts(tenant: &Tenant) -> Markup {
+pub(crate) fn tenant_facts(tenant: &Tenant) -> Html {
     let quotas = tenant.quotas.unwrap_or_default();
     let usage = |used: Option<u64>, most: Option<u64>, show: fn(u64) -> String| {
         let most = most.map_or(", no quota".to_string(), |most| format!(" of {}", show(most)));
@@ -74,7 +74,7 @@ pub(crate) fn tenant_facts(tenant: &Tenant) -> Markup {
     } }
 }
 
-fn quota(has: Option<u64>, most: Option<u64>, show: fn(u64) -> String) -> Markup {
+fn quota(has: Option<u64>, most: Option<u64>, show: fn(u64) -> String) -> Html {
     let percent = text::percent(has.unwrap_or(0), most.unwrap_or(0));
     html! { td.quota {
         (has.map_or(text::DASH.to_string(), show))

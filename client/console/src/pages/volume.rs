@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{events, problems, repairs};
 use crate::actions::{button, button_with};
@@ -97,7 +97,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Volumes", name, body))
 }
 
-fn detail_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+fn detail_buttons(visit: &PageContext<'_>, volume: &Volume) -> Html {
     let setting = word(volume.compression());
     html! {
         @if volume.key.is_none() {
@@ -110,7 +110,7 @@ fn detail_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
     }
 }
 
-fn replica_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
+fn replica_buttons(visit: &PageContext<'_>, volume: &Volume) -> Html {
     let wanted = volume.replica_change.as_ref().map_or(volume.replicas, |it| it.replicas);
     html! {
         (button_with(visit, "replicas", "Set replicas", &volume.name, &[("replicas", &wanted.to_string())]))
@@ -119,7 +119,7 @@ fn replica_buttons(visit: &PageContext<'_>, volume: &Volume) -> Markup {
     }
 }
 
-fn time_spent(slow: &QueryResult<SlowExplanation>) -> Markup {
+fn time_spent(slow: &QueryResult<SlowExplanation>) -> Html {
     match slow
         .as_ref()
         .map(|it| it.volumes.first().and_then(|it| Some((it, it.load.as_ref()?))))
@@ -135,7 +135,7 @@ fn time_spent(slow: &QueryResult<SlowExplanation>) -> Markup {
     }
 }
 
-fn details(volume: &Volume) -> Markup {
+fn details(volume: &Volume) -> Html {
     html! { dl {
         (fact("Description", &volume.description))
         (fact("Guest", prose(volume.guest.as_ref().map_or("", |it| it.description.as_str()))))
@@ -168,7 +168,7 @@ fn details(volume: &Volume) -> Markup {
 
 /// Renders a table of a volume's replicas, with one row per device and replica role (in sync, joining or stale). Rows
 /// for replicas that are not in sync or not up come first.
-fn replicas(placement: &Placement) -> Markup {
+fn replicas(placement: &Placement) -> Html {
     let mut devices = BTreeMap::new();
     for group in &placement.groups {
         for (role, tone, list) in [
@@ -192,7 +192,7 @@ fn replicas(placement: &Placement) -> Markup {
     html! { (table(&["Host", "Device", ">Groups", ">State"], "", rows)) (rest(devices.len(), ROWS_MAX)) }
 }
 
-fn tree(visit: &PageContext<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&Row]) -> Markup {
+fn tree(visit: &PageContext<'_>, volume: &Volume, snapshots: &[Snapshot], clones: &[&Row]) -> Html {
     let newest_first = Vec::from_iter(snapshots.iter().rev());
     let (shown, pager) = paged(&visit.params, &newest_first, ROWS_MAX);
     let own = html! { li {
@@ -215,7 +215,7 @@ fn tree(visit: &PageContext<'_>, volume: &Volume, snapshots: &[Snapshot], clones
     }
 }
 
-fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Markup {
+fn snapshot(visit: &PageContext<'_>, it: &Snapshot, clones: &[&Row]) -> Html {
     let own = Vec::from_iter(
         clones
             .iter()

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::*;
 use cairn_ops::Failure;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::{bulk_buttons, button};
 use crate::cache::PageContext;
@@ -89,9 +89,9 @@ fn matches(volume: &Row, wanted: &str) -> bool {
 }
 
 /// Renders the table of `volumes`. It is a form with a checkbox in each row, if the roles allow any action on them.
-fn list(visit: &PageContext<'_>, status: &ClusterStatus, volumes: &[&Row], loads: &BTreeMap<u64, IoLoad>) -> Markup {
+fn list(visit: &PageContext<'_>, status: &ClusterStatus, volumes: &[&Row], loads: &BTreeMap<u64, IoLoad>) -> Html {
     let buttons = bulk_buttons(visit);
-    let can_select = !buttons.0.is_empty() && !volumes.is_empty();
+    let can_select = !is_empty(&buttons) && !volumes.is_empty();
     let headings = [
         "",
         "Volume",
@@ -125,7 +125,7 @@ fn list(visit: &PageContext<'_>, status: &ClusterStatus, volumes: &[&Row], loads
     }
 }
 
-fn cells(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Markup {
+fn cells(volume: &Row, status: &ClusterStatus, load: Option<IoLoad>) -> Html {
     // The status may list only some of the unhealthy volumes, so an unlisted volume is known to be healthy only if the
     // list is complete.
     let names_all = status.volumes_unhealthy <= status.unhealthy.len() as u64 && status.state() != Health::Unknown;

@@ -114,8 +114,8 @@ impl BlockImage {
                 .hint("Shut down the VM that uses it, or replay the log: qemu-img check -r all IMAGE"));
         }
         let entry = |table: &[u8], count: u64, id: u64| {
-            let mut entries = table.chunks_exact(32).take(count as usize);
-            let found = entries.find(|entry| u64_at(entry, 0) == id).map(<[u8]>::to_vec);
+            let mut entries = table.as_chunks::<32>().0.iter().take(count as usize);
+            let found = entries.find(|entry| u64_at(*entry, 0) == id).copied();
             found.ok_or_else(|| damaged("required VHDX metadata is missing"))
         };
         let region = |id| entry(&regions[16..], u32_at(regions, 8), id);

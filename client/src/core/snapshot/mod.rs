@@ -19,7 +19,6 @@ use cairn_proto::message::{Envelope, Hello, Message, Purpose};
 use cairn_proto::replication::{self, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
-use smallvec::smallvec;
 
 use self::fetch::{FetchAction, SourceKey};
 use self::peer::PeerKey;
@@ -231,7 +230,7 @@ impl ClientCore {
             FetchAction::Send(peer, envelope) => {
                 if let Some(conn) = snapshots.by_peer.get(&peer) {
                     self.actions.push_back(Action::Send {
-                        to: smallvec![*conn],
+                        to: [*conn].into(),
                         envelope: *envelope,
                     });
                 }
@@ -283,7 +282,7 @@ impl ClientCore {
         };
         let envelope = Envelope::new(Correlation(0), Message::Hello(hello));
         self.actions.push_back(Action::Send {
-            to: smallvec![conn],
+            to: [conn].into(),
             envelope,
         });
     }

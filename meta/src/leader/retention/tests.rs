@@ -78,7 +78,7 @@ impl Leader {
                 is_read: &|_, layer| self.read == Some(layer),
                 is_in_doubt: &|_| false,
                 now,
-                unix_ms: Some(unix_ms).filter(|_| self.clocks_agree),
+                unix_ms: self.clocks_agree.then_some(unix_ms),
             };
             let plan = self.retention.plan(&moment, &mut self.snapshot_jobs);
             self.failures.extend(plan.failures);

@@ -62,7 +62,8 @@ fn replica_of_a_missed_group_is_kept_whenever_the_volume_regains_that_group() {
         new.hear(&[1, 2, 3, 4, 5, 6], &[&replica]);
         new.apply(finish(&[], &[])).unwrap();
     };
-    let orders: [&[&dyn Fn(&mut Fixture)]; 5] = [
+    type Step<'a> = &'a dyn Fn(&mut Fixture);
+    let orders: [&[Step<'_>]; 5] = [
         &[&hear_device, &grow],
         &[&grow, &hear_device],
         &[&hear_device, &hear_holder],

@@ -117,7 +117,7 @@ impl OldContent {
                 Content::Zero => WriteData::Zero,
                 Content::Data(_) | Content::Damaged => {
                     let mut buffer = BlockBuf::zeroed(run.len());
-                    for place in buffer.chunks_exact_mut(BLOCK_BYTES) {
+                    for place in buffer.as_chunks_mut::<BLOCK_BYTES>().0 {
                         place.copy_from_slice(&block_of(bytes, data_before).expect("as many as the states say"));
                         data_before += 1;
                     }
@@ -128,8 +128,7 @@ impl OldContent {
                 }
             };
             let part = BlockRange::new(range.chunk(), start, run.len() as u32).expect("a part of a range");
-            self.parts
-                .push((part, Some(data).filter(|_| run[0] != BlockState::ABSENT)));
+            self.parts.push((part, (run[0] != BlockState::ABSENT).then_some(data)));
             start = part.end();
         }
     }

@@ -833,7 +833,10 @@ fn with_unlisted(runs: &[(u32, BlockChange)], held: &[bool]) -> Vec<(u32, BlockC
 /// Returns the offsets of the unusable blocks in a read response: those damaged on the member or with a wrong checksum.
 pub(super) fn bad_blocks(volume: VolumeId, range: BlockRange, response: &ReadResponse) -> Vec<u32> {
     let mut bad = Vec::new();
-    let mut data = response.bytes.iter().flat_map(|piece| piece.chunks_exact(BLOCK_BYTES));
+    let mut data = response
+        .bytes
+        .iter()
+        .flat_map(|piece| piece.as_chunks::<BLOCK_BYTES>().0.iter());
     for (block, i) in response.blocks.iter().zip(0..range.count()) {
         let good = match block.content {
             Content::Absent | Content::Zero => true,

@@ -165,8 +165,8 @@ fn block_damaged_on_all_in_sync_members_is_never_replaced_by_an_older_copy() {
         phases.iter().all(|group| group.phase == GroupPhase::Serving),
         "{phases:?}"
     );
-    for d in 0..2 {
-        let held = world.devices[d].blocks.values().nth(3).unwrap().state;
+    for device in &world.devices[..2] {
+        let held = device.blocks.values().nth(3).unwrap().state;
         assert_eq!((held.content, held.version), (Content::Damaged, newest));
     }
     assert_eq!(read_in_vain(&mut world), 2, "not the older content");

@@ -520,7 +520,7 @@ impl Device {
 /// A block that says who wrote it.
 pub(super) fn content(value: u64, blocks: u32) -> Bytes {
     let mut buffer = BlockBuf::zeroed(blocks as usize);
-    for block in buffer.chunks_exact_mut(BLOCK_BYTES) {
+    for block in buffer.as_chunks_mut::<BLOCK_BYTES>().0 {
         block[..8].copy_from_slice(&value.to_le_bytes());
         block[BLOCK_BYTES - 8..].copy_from_slice(&value.to_le_bytes());
     }

@@ -147,15 +147,15 @@ fn a_member_that_returns_lists_what_is_new(limits: ReplicationLimits) {
 /// While member 2 is away, the others get a block in version 1.
 fn a_member_that_has_missed_a_flattening_lists_all(limits: ReplicationLimits) {
     let mut world = with_one_ejected(limits);
-    for d in 0..2 {
-        let (key, mut held) = world.devices[d]
+    for device in &mut world.devices[..2] {
+        let (key, mut held) = device
             .blocks
             .iter()
             .next()
             .map(|(key, held)| (*key, held.clone()))
             .unwrap();
         (held.state.version, held.state.content) = (Version::OF_ORIGIN, Content::Zero);
-        world.devices[d].blocks.insert((key.0, key.1, 50), held);
+        device.blocks.insert((key.0, key.1, 50), held);
     }
     world.meta.lineage.views.rewritten = world.meta.generation;
     assert!(world.release(0));
@@ -167,11 +167,11 @@ fn a_member_that_has_missed_a_flattening_lists_all(limits: ReplicationLimits) {
 #[test]
 fn in_sync_member_that_has_lost_a_flattening_is_repaired_at_attach() {
     let mut world = settled();
-    for d in 0..2 {
-        let (key, held) = world.devices[d].blocks.iter().next().unwrap();
+    for device in &mut world.devices[..2] {
+        let (key, held) = device.blocks.iter().next().unwrap();
         let (key, mut held) = (*key, held.clone());
         (held.state.version, held.state.content) = (Version::OF_ORIGIN, Content::Zero);
-        world.devices[d].blocks.insert((key.0, key.1, 50), held);
+        device.blocks.insert((key.0, key.1, 50), held);
     }
     world.meta.lineage.views.rewritten = world.meta.generation;
     world.abandon(0);

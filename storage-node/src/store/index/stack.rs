@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer};
 use cairn_proto::views::ViewTable;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::store::format::record::Target;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
@@ -29,7 +29,7 @@ pub(crate) struct StackNumber(pub(crate) u64);
 pub(crate) struct Stack {
     /// The index pages for these 256 blocks that belong to an existing snapshot or to the live volume, each with its
     /// owner's id.
-    pub(super) live: SmallVec<[(Layer, PageKey); 2]>,
+    pub(super) live: SmallVec<(Layer, PageKey), 2>,
     pub(super) dead: Vec<PageKey>,
     /// Range of index keys that was searched for these pages. The result is complete only if the index leaves of this
     /// range are in memory.
@@ -39,9 +39,9 @@ pub(crate) struct Stack {
 /// The index leaves and pages that a read or a change needs in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RequiredParts {
-    pub(crate) leaves: SmallVec<[ChunkKey; 2]>,
+    pub(crate) leaves: SmallVec<ChunkKey, 2>,
     /// Pages without which the operation cannot proceed.
-    pub(crate) pages: SmallVec<[PageKey; 2]>,
+    pub(crate) pages: SmallVec<PageKey, 2>,
     /// Index pages needed only to determine which data blocks to free. If one is lost, the operation proceeds, and that
     /// page's data blocks stay allocated.
     pub(crate) for_freeing: Vec<PageKey>,
@@ -207,7 +207,7 @@ impl Index {
         }
         if self.head_chunk(table, at).is_some() {
             return Stack {
-                live: smallvec![(at.chunk.layer, at)],
+                live: [(at.chunk.layer, at)].into(),
                 dead: Vec::new(),
                 searched: at.chunk..=at.chunk,
             };

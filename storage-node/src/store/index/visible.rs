@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 use cairn_proto::ids::{Layer, Version};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::ViewTable;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::store::api::StoreError;
 use crate::store::format::entry::Entry;
@@ -33,7 +33,7 @@ pub(crate) enum Entries<'a> {
 #[derive(Debug)]
 pub(crate) struct VisibleEntries<'a> {
     range: BlockRange,
-    pages: SmallVec<[Entries<'a>; 2]>,
+    pages: SmallVec<Entries<'a>, 2>,
     born_above: Version,
 }
 
@@ -216,7 +216,7 @@ impl Index {
         if let Some(page) = self.resident_head_page(&held.table, at) {
             return Ok(VisibleEntries {
                 range,
-                pages: smallvec![page],
+                pages: [page].into(),
                 born_above: held.table.born_above(at.layer),
             });
         }

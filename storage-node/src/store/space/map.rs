@@ -380,8 +380,11 @@ impl FreeSpaceMap {
             "the home of {number:?}"
         );
         let mut page_bits = self.marked.clear_page(number.0);
-        for (word, bytes) in page_bits.iter_mut().zip(block.unwrap_or_default().chunks_exact(8)) {
-            *word = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
+        for (word, bytes) in page_bits
+            .iter_mut()
+            .zip(block.unwrap_or_default().as_chunks::<8>().0.iter())
+        {
+            *word = u64::from_le_bytes(*bytes);
         }
         self.apply_edits(number, &mut page_bits);
         self.install(number, page_bits);
@@ -534,7 +537,7 @@ impl FreeSpaceMap {
         page.long = long.map(|run| run.len() as u16 * 64).sum();
         let content = (page.marked > 0).then(|| {
             let mut block = BlockBuf::zeroed(1);
-            for (bytes, word) in block.chunks_exact_mut(8).zip(page_bits) {
+            for (bytes, word) in block.as_chunks_mut::<8>().0.iter_mut().zip(page_bits) {
                 bytes.copy_from_slice(&word.to_le_bytes());
             }
             block.freeze()

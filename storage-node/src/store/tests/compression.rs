@@ -98,8 +98,8 @@ impl Volume {
 
     fn generate(&mut self, count: u32, random_bytes: usize) -> Bytes {
         let mut content = BlockBuf::zeroed(count as usize);
-        for block in content.chunks_exact_mut(BLOCK_BYTES) {
-            for word in block[..random_bytes].chunks_exact_mut(8) {
+        for block in content.as_chunks_mut::<BLOCK_BYTES>().0 {
+            for word in block[..random_bytes].as_chunks_mut::<8>().0 {
                 word.copy_from_slice(&self.prng.next_u64().to_le_bytes());
             }
         }
@@ -261,7 +261,7 @@ fn compressing_an_executable_adds_at_most_10_percent_container_overhead() {
     let program = std::fs::read(std::env::current_exe().unwrap()).unwrap();
     let mut volume = Volume::new(16 << 10);
     let mut frame_bytes = 0;
-    for (page, content) in (0..8).zip(program.chunks_exact(1 << 20)) {
+    for (page, content) in (0..8).zip(program.as_chunks::<{ 1 << 20 }>().0.iter()) {
         volume
             .store(page * 256, BlockBuf::copied_from(content).freeze(), None)
             .unwrap();

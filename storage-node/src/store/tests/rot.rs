@@ -230,7 +230,7 @@ fn compare_read(model: &Model, at: BlockRange, blocks: &[BlockState], bytes: &[u
         content: Content::Absent,
         version: Version::ZERO,
     };
-    let mut contents = bytes.chunks_exact(BLOCK_BYTES);
+    let mut contents = bytes.as_chunks::<BLOCK_BYTES>().0.iter();
     let mut damaged = false;
     for (i, found) in (0..).zip(blocks) {
         let name = at.volume_block(i);
@@ -245,7 +245,7 @@ fn compare_read(model: &Model, at: BlockRange, blocks: &[BlockState], bytes: &[u
         }
         if let Content::Data(checksum) = found.content {
             let block = contents.next().ok_or("too few bytes")?;
-            if block_checksum(GROUP.volume, name, block) != checksum || block != content(name, found.version) {
+            if block_checksum(GROUP.volume, name, block) != checksum || block[..] != content(name, found.version) {
                 return Err(format!("block {key:?} does not hold what {} wrote", found.version));
             }
         }

@@ -42,7 +42,7 @@ impl DataKind {
             (DataKind::Mixed, 8) => prng.between(3300, 3700) as usize,
             (DataKind::Mixed | DataKind::Random, _) => BLOCK_BYTES,
         };
-        for word in block[LABEL_BYTES..random_end].chunks_exact_mut(8) {
+        for word in block[LABEL_BYTES..random_end].as_chunks_mut::<8>().0 {
             word.copy_from_slice(&prng.next_u64().to_le_bytes());
         }
         block
@@ -51,7 +51,7 @@ impl DataKind {
     /// Returns the content of all blocks of `range` in the write version `version`.
     pub fn blocks(self, range: BlockRange, version: Version) -> Bytes {
         let mut buf = BlockBuf::zeroed(range.count() as usize);
-        for (i, block) in (0..).zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
+        for (i, block) in (0..).zip(buf.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut()) {
             block.copy_from_slice(&self.block(range.volume_block(i), version));
         }
         buf.freeze()

@@ -79,7 +79,11 @@ fn prepared(geometry: DiskGeometry, before: InitialContent, prng: &mut Prng) -> 
             for place in 0..geometry.blocks {
                 let word = prng.next_u64().to_le_bytes();
                 let mut block = [0; BLOCK_BYTES];
-                block.chunks_exact_mut(8).for_each(|bytes| bytes.copy_from_slice(&word));
+                block
+                    .as_chunks_mut::<8>()
+                    .0
+                    .iter_mut()
+                    .for_each(|bytes| bytes.copy_from_slice(&word));
                 device.poke(DeviceBlock(place), &block);
             }
             (device, None)

@@ -98,7 +98,8 @@ impl MetadataOnlyDevice {
         let mut kept = Vec::new();
         for buffer in buffers {
             if !self.zeroes.as_ptr_range().contains(&buffer.as_ptr()) {
-                kept.extend((place..).zip(buffer.chunks_exact(BLOCK_BYTES).map(Box::from)));
+                let (blocks, _) = buffer.as_chunks::<BLOCK_BYTES>();
+                kept.extend((place..).zip(blocks.iter().map(|block| Box::from(&block[..]))));
             }
             place += (buffer.len() / BLOCK_BYTES) as u64;
         }

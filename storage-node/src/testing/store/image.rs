@@ -184,8 +184,8 @@ impl Image {
             ..
         } in changed.into_values()
         {
-            for (place, block) in places.iter().zip(content.chunks_exact(BLOCK_BYTES)) {
-                device.poke(DeviceBlock(*place), block.try_into().expect("a whole block"));
+            for (place, block) in places.iter().zip(content.as_chunks::<BLOCK_BYTES>().0.iter()) {
+                device.poke(DeviceBlock(*place), block);
             }
         }
         device
@@ -294,7 +294,7 @@ fn structures(device: &MemoryDevice) -> Vec<Structure> {
         };
         let mut places = vec![place];
         if kind == Kind::Record {
-            let pages = block[RECORD_PLACES_FIELD..].chunks_exact(PLACE_BYTES);
+            let pages = block[RECORD_PLACES_FIELD..].as_chunks::<PLACE_BYTES>().0.iter();
             let pages = pages.take(block[RECORD_PAGES_FIELD].into()).skip(1);
             places.extend(pages.map(|bytes| get_place(&mut Reader::new(bytes)).expect("a whole place")));
             later_pages.extend(places[1..].iter().copied());
@@ -416,7 +416,7 @@ fn read_all(rig: &mut Rig, layer: Layer, range: BlockRange) {
             continue;
         };
         let bytes = bytes.concat();
-        let mut contents = bytes.chunks_exact(BLOCK_BYTES);
+        let mut contents = bytes.as_chunks::<BLOCK_BYTES>().0.iter();
         for (i, state) in (0..).zip(blocks) {
             let Content::Data(checksum) = state.content else {
                 continue;

@@ -294,7 +294,7 @@ fn read_run(rig: &mut Rig, run: Run, born_only: bool, found: &mut Blocks) -> Res
 /// Checks that each data block holds the test content for its address and version.
 fn check_read(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Result<(), String> {
     let bytes = bytes.concat();
-    let mut left = bytes.chunks_exact(BLOCK_BYTES);
+    let mut left = bytes.as_chunks::<BLOCK_BYTES>().0.iter();
     for (i, state) in (0..).zip(blocks) {
         if !matches!(state.content, Content::Data(_)) {
             continue;

@@ -209,7 +209,7 @@ impl Filesystem for ShimFs {
         }
     }
 
-    fn open(&self, _: &FuseRequest, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &FuseRequest, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         if inode == DEVICE_INODE {
             let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
             reply.opened(FileHandle(0), flags);

@@ -113,7 +113,7 @@ impl Tamperer {
         bytes.extend(vec![0; u16::from_be_bytes([bytes[3], bytes[4]]).into()]);
         from.read_exact(&mut bytes[5..]).await?;
         self.seen().key_updates += usize::from(bytes.len() == KEY_UPDATE_BYTES);
-        self.seen().has_plaintext |= bytes.chunks_exact(64).any(|run| run[1..] == run[..63]);
+        self.seen().has_plaintext |= bytes.as_chunks::<64>().0.iter().any(|run| run[1..] == run[..63]);
         Ok(bytes)
     }
 }

@@ -144,8 +144,8 @@ pub(crate) fn assert_on_device(dev: &Dev, node: &str, nbd: &mut Connection, bloc
     let mut piece = vec![0; (SCAN_BLOCKS * BLOCK) as usize];
     for start in (0..length).step_by(piece.len()) {
         let count = file.read_at(&mut piece, start).unwrap();
-        for content in piece[..count].chunks_exact(BLOCK as usize) {
-            wanted.remove(content);
+        for content in piece[..count].as_chunks::<{ BLOCK as usize }>().0 {
+            wanted.remove(&content[..]);
         }
     }
     assert!(

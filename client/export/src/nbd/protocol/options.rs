@@ -31,8 +31,10 @@ impl<'a> InfoRequest<'a> {
 
     pub(super) fn requests_info(&self, info: u16) -> bool {
         self.requests
-            .chunks_exact(2)
-            .any(|request| request == info.to_be_bytes())
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .any(|request| *request == info.to_be_bytes())
     }
 }
 

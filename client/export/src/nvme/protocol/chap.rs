@@ -89,7 +89,7 @@ impl Chap {
         if message[6] != 0 {
             return Err(failure(3, "the host demands TLS, which is not supported"));
         }
-        let mut offers = message[8..].chunks_exact(64).take(usize::from(message[7]));
+        let mut offers = message[8..].as_chunks::<64>().0.iter().take(usize::from(message[7]));
         let offer = offers.find(|offer| offer[0] == PROTOCOL_ID);
         let offer = offer.ok_or(failure(2, "the host does not offer DH-HMAC-CHAP"))?;
         let hashes = offer[4..34].get(..usize::from(offer[2])).ok_or(MALFORMED)?;

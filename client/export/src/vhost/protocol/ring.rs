@@ -50,8 +50,8 @@ pub(super) struct Segment {
 #[derive(Default, Debug)]
 pub(super) struct Chain {
     pub(super) head: u16,
-    pub(super) readable: SmallVec<[Segment; 2]>,
-    pub(super) writable: SmallVec<[Segment; 2]>,
+    pub(super) readable: SmallVec<Segment, 2>,
+    pub(super) writable: SmallVec<Segment, 2>,
 }
 
 /// State of a started virtqueue.

@@ -60,7 +60,9 @@ pub(super) fn complete(format: Format, input: &[u8]) -> Vec<u8> {
         }
         Format::Ova => {
             for header in file
-                .chunks_exact_mut(512)
+                .as_chunks_mut::<512>()
+                .0
+                .iter_mut()
                 .filter(|it| it[257..].starts_with(ova::MAGIC))
             {
                 // The checksum field counts as eight spaces.
@@ -267,7 +269,9 @@ pub(super) fn ova(name: &str, disk: &[u8]) -> Vec<u8> {
     }
     let mut file = archive.into_inner().expect(IN_MEMORY);
     for header in file
-        .chunks_exact_mut(512)
+        .as_chunks_mut::<512>()
+        .0
+        .iter_mut()
         .filter(|it| it[257..].starts_with(ova::MAGIC))
     {
         header[148..156].fill(0);

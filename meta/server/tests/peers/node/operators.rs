@@ -34,7 +34,7 @@ async fn operator_scrub_reports_device_damage() {
     assert!(matches!(answer, Message::Durable(_)), "{answer:?}");
     // One bit of one of the blocks rots on the disk.
     let content = std::fs::read(&path).unwrap();
-    let mut blocks = content.chunks_exact(BLOCK_BYTES);
+    let mut blocks = content.as_chunks::<BLOCK_BYTES>().0.iter();
     let rotten = blocks.position(|block| block.iter().all(|byte| *byte == 0x5a)).unwrap();
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(&[0x5b], (rotten * BLOCK_BYTES + 77) as u64).unwrap();

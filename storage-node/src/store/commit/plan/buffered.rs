@@ -1,7 +1,5 @@
 //! Plans small writes whose index entries go into the chunk's change buffer, so that no index page has to be loaded.
 
-use smallvec::smallvec;
-
 use super::{BatchBuilder, Change, Plan, Planner};
 use crate::store::api::{StoreRequest, WriteContent};
 use crate::store::format::record::{Record, Target};
@@ -33,7 +31,7 @@ impl Planner<'_> {
             return None;
         }
         let plan = Plan {
-            change: Change::Buffered(smallvec![at.range]),
+            change: Change::Buffered([at.range].into()),
             bytes_max: Record::data_bytes(blocks as usize, blocks as usize),
             blocks,
             freed_blocks: 0,

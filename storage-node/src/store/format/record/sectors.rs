@@ -38,7 +38,7 @@ impl Tag {
 
     /// Returns for each sector of `pages` how many of the two parts of its trailer are right.
     fn matches(self, pages: &[u8]) -> impl Iterator<Item = u8> {
-        pages.chunks_exact(SECTOR_BYTES).map(move |sector| {
+        pages.as_chunks::<SECTOR_BYTES>().0.iter().map(move |sector| {
             let (payload, trailer) = sector.split_at(PAYLOAD_BYTES);
             u8::from(trailer[..4] == self.0) + u8::from(trailer[4..] == self.crc(payload))
         })
@@ -63,7 +63,7 @@ impl Tag {
                 .map(|(found, own)| found ^ own);
             differing.map(u8::count_ones).sum::<u32>() <= TAG_FLIPS_MAX
         };
-        let mut sectors = self.matches(pages).zip(pages.chunks_exact(SECTOR_BYTES));
+        let mut sectors = self.matches(pages).zip(pages.as_chunks::<SECTOR_BYTES>().0.iter());
         sectors.all(|(parts, sector)| parts > 0 || has_similar_tag(sector)) && !self.is_on_all(pages)
     }
 
@@ -81,6 +81,10 @@ impl Tag {
 
 /// Returns the payload of `pages`, without the trailers.
 pub(super) fn gather(pages: &[u8]) -> Vec<u8> {
-    let payloads = pages.chunks_exact(SECTOR_BYTES).map(|sector| &sector[..PAYLOAD_BYTES]);
+    let payloads = pages
+        .as_chunks::<SECTOR_BYTES>()
+        .0
+        .iter()
+        .map(|sector| &sector[..PAYLOAD_BYTES]);
     Vec::from_iter(payloads).concat()
 }

@@ -343,6 +343,7 @@ impl ClientCore {
             return;
         }
         let former = (call == MetaCall::Renew).then(|| attachment.holder_state(false));
+        self.keep_watching(handle);
         self.leave_attachment(handle);
         self.request_attach_with(handle, call, VecDeque::new(), former);
     }

@@ -287,8 +287,15 @@ impl ClientCore {
     /// during a key rotation this is the old key until every attached volume on the device has an access token for the
     /// new one.
     pub(super) fn key_for(&self, device: DeviceId) -> Option<Fingerprint> {
-        let keys = self.users(device).map(|user| user.capabilities.newest().key);
-        keys.max_by_key(|key| self.rotation.is_old(*key))
+        let key_of = |user: &Attachment| user.capabilities.newest().key;
+        let of_users = self
+            .users(device)
+            .map(key_of)
+            .max_by_key(|key| self.rotation.is_old(*key));
+        // A device whose path is only watched has no users, and gets no request that needs an access token.
+        of_users
+            .or_else(|| self.attachments().next().map(key_of))
+            .or_else(|| self.devices.get(&device)?.key)
     }
 
     /// Takes the next step of a key rotation, if one is due.

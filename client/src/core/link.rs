@@ -344,12 +344,13 @@ impl ClientCore {
     }
 
     /// Records that the volume `handle` no longer uses the devices in `left`, after this client has given up or lost
-    /// write access to it. Closes the connections that no other volume uses.
+    /// write access to it. Closes the connections that no other volume uses or watches.
     pub(super) fn leave_devices(&mut self, handle: VolumeHandle, left: &[DeviceId]) {
         for id in left {
             let mut attachments = self.volumes.values_mut().filter_map(Volume::attachment);
             let is_used = attachments.any(|attachment| attachment.devices.contains(id));
-            if let Some(device) = self.devices.get_mut(id).filter(|_| is_used) {
+            let is_kept = is_used || self.paths.is_watching(*id);
+            if let Some(device) = self.devices.get_mut(id).filter(|_| is_kept) {
                 device.forget(handle);
                 continue;
             }

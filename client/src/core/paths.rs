@@ -1,7 +1,7 @@
 //! Watches the network paths to the devices of attached volumes, and reports the failing ones to the metadata servers
 //! (rule NP1).
 //!
-//! No timer is needed: only attached volumes have devices, and their status reports wake the core every 2 s.
+//! No timer is needed: status reports wake the core every 2 s, and so do attempts to reach a device that is down.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::ClientCore;
-use super::api::{Action, ConnId};
+use super::api::{Action, ConnId, VolumeHandle};
 use super::device::{Device, Link};
 use super::phase::Phase;
 use crate::paths::history::PathHistory;
@@ -25,6 +25,15 @@ pub(super) struct PathReporter {
     next_at: Time,
     /// Whether the last report had a failure, so that an empty one must follow.
     has_reported: bool,
+    /// The devices whose paths were failing when a volume renewed its attachment, and have not worked since.
+    watched: BTreeSet<(VolumeHandle, DeviceId)>,
+}
+
+impl PathReporter {
+    /// Whether the client keeps connecting to `device` even if no attachment uses it.
+    pub(super) fn is_watching(&self, device: DeviceId) -> bool {
+        self.watched.iter().any(|(_, watched)| *watched == device)
+    }
 }
 
 /// The state of the network path to one device.
@@ -86,8 +95,40 @@ impl ClientCore {
         }
     }
 
+    /// Keeps watching the failing paths of the volume `handle`, whose attachment is about to be renewed. The next one
+    /// does not know the former members, and the leader would choose them as spares once they are not reported any more
+    /// (rule NP4).
+    pub(super) fn keep_watching(&mut self, handle: VolumeHandle) {
+        if let Phase::Attached(attachment) = &self.volumes[&handle].phase {
+            let failing = attachment
+                .devices
+                .iter()
+                .filter(|id| self.devices[*id].path.history.is_down());
+            self.paths.watched.extend(failing.map(|id| (handle, *id)));
+        }
+    }
+
+    /// Stops watching the paths that work again, or whose volume has given up its attachment.
+    fn prune_watched(&mut self) {
+        for (handle, id) in self.paths.watched.clone() {
+            let (is_held, is_used) = match self.volumes.get(&handle).map(|volume| &volume.phase) {
+                Some(Phase::Attached(attachment)) => (true, attachment.devices.contains(&id)),
+                Some(Phase::Attaching(_)) => (true, false),
+                _ => (false, false),
+            };
+            if is_held && !is_used && self.devices[&id].path.history.is_down() {
+                continue;
+            }
+            self.paths.watched.remove(&(handle, id));
+            if !is_used {
+                self.leave_devices(handle, &[id]);
+            }
+        }
+    }
+
     /// Sends the large messages and the report that are due.
     pub(super) fn paths_due(&mut self) {
+        self.prune_watched();
         let now = self.now;
         if now < self.paths.next_at {
             return;

@@ -160,3 +160,30 @@ fn responses_to_old_attachment_are_not_delivered_to_next_one() {
     let next = shared.next_queued(Time::ZERO).unwrap();
     assert_eq!(next.correlation, Correlation(3), "the second is not sent any more");
 }
+
+#[test]
+fn failing_path_to_a_former_member_is_watched_across_a_renewal_until_it_works() {
+    let mut bench = Bench::renewed_after(20);
+    let mut ops = 1..;
+    let mut write = |bench: &mut Bench| {
+        bench.write(ops.next().unwrap(), 0);
+        bench.pass(Duration::from_secs(2));
+    };
+    write(&mut bench);
+    bench.nodes.get_mut(&device(3)).unwrap().mute = true;
+    (0..10).for_each(|_| write(&mut bench));
+    assert_eq!(bench.renewals(), 0);
+    for config in &mut bench.configs {
+        assert_eq!(config.in_sync, [device(1), device(2)]);
+        config.stale.clear();
+        config.epoch.0 += 1;
+    }
+    (0..20).for_each(|_| write(&mut bench));
+    assert!(bench.renewals() > 0);
+    assert!(bench.core.devices[&device(3)].path.history.is_down());
+
+    bench.nodes.get_mut(&device(3)).unwrap().mute = false;
+    bench.pass(Duration::from_secs(30));
+    assert!(!bench.core.devices.contains_key(&device(3)));
+    assert_eq!(bench.conns.len(), 2);
+}

@@ -353,6 +353,10 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     UnreachableKept = ("unreachable-kept", "meta"),
     /// Planted bug: reads of lost blocks stop waiting for a device that is up, but unreachable (rule FD17).
     UnreachableNotAwaited = ("unreachable-not-awaited", "meta"),
+    /// Planted bug: reads of lost blocks do not wait for a failed device, which its node may reopen (rule FD20).
+    FailedNotAwaited = ("failed-not-awaited", "meta"),
+    /// Planted bug: the holder keeps a volume whose lost members an operator has given up (rule FD19).
+    AbandonKeepsHolder = ("abandon-keeps-holder", "meta"),
     /// Planted bug: replicas are replaced although it is their client that is cut off (rule NP3).
     CutOffMoves = ("cut-off-moves", "meta"),
     /// Planted bug: a device that the volume's client can't reach is chosen as a spare (rule NP4).

@@ -114,6 +114,8 @@ const HIDDEN: &[Planted] = &[
     Planted::OnlyCopySwapped,
     Planted::LossForgotten,
     Planted::UnreachableNotAwaited,
+    Planted::FailedNotAwaited,
+    Planted::AbandonKeepsHolder,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,
     Planted::ConfirmedUncopied,

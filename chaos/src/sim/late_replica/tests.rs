@@ -315,11 +315,10 @@ fn reads_use_an_intact_replica_on_a_full_device_before_and_after_a_spare_replace
 }
 
 /// The only intact replica is on a device that fails a write, and that its node reopens later (rule FD20).
-#[test]
-fn reads_wait_for_an_intact_replica_on_a_failed_device_that_a_spare_has_replaced() -> Result<(), Violation> {
+fn read_while_intact_replica_has_failed(planted: Planted) -> Result<(), Violation> {
     const UNWRITTEN_BLOCK: u64 = 1000;
     for allow_single_replica in [false, true] {
-        let mut world = written_cluster_with(2, Planted::Nothing, |options| {
+        let mut world = written_cluster_with(2, planted, |options| {
             options.rebuild_after = Duration::from_secs(600);
             options.volumes[0].allow_single_replica = allow_single_replica;
         })?;
@@ -349,4 +348,19 @@ fn reads_wait_for_an_intact_replica_on_a_failed_device_that_a_spare_has_replaced
         world.history.check(&|_, block| world.group_at(0, block).index.0)?;
     }
     Ok(())
+}
+
+#[test]
+fn reads_wait_for_an_intact_replica_on_a_failed_device_that_a_spare_has_replaced() -> Result<(), Violation> {
+    read_while_intact_replica_has_failed(Planted::Nothing)
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn planted_bug_that_gives_up_on_a_failed_device_is_detected_as_an_unexplained_error() {
+    let result = read_while_intact_replica_has_failed(Planted::FailedNotAwaited);
+    assert_eq!(
+        result.err().map(|broken| broken.promise),
+        Some("no error without a cause")
+    );
 }

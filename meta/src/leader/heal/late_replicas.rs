@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use cairn_proto::coverage::{self, Mark};
 use cairn_proto::ids::{DeviceId, Epoch, GroupId};
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::decide::AvailabilityMap;
@@ -237,6 +238,7 @@ impl Observations {
     pub(super) fn may_reopen(&self, state: &State, id: &DeviceId, now: Time) -> bool {
         state.devices().get(id).is_some_and(|device| {
             device.state == DeviceState::Failed
+                && !self.planted.is(Planted::FailedNotAwaited)
                 && !state.is_draining(id)
                 && !state.is_device_revoked(device)
                 && !state.recovery().lost.contains(id)

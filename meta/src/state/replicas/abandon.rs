@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, DeviceUuid, GroupId, VolumeId};
+use cairn_proto::planted::Planted;
 
 use super::groups::next_config;
 use super::waits::AffectedRanges;
@@ -53,10 +54,12 @@ impl State {
         let volume = self.volumes.get_mut(&id).expect("it was just found");
         // The guest may have read writes that are now lost, and its holder would wait for them. Using up a generation
         // ends that attachment before it sees the new members. A repair worker then seals the devices against it.
-        volume.guests.take_disk(TAKER, time_ms);
-        (volume.generation, volume.holder, volume.unclaimed) = (generation, None, false);
-        (volume.replicas_equal, volume.holder_revoked) = (false, true);
-        volume.history.record_grant(generation, true);
+        if !self.planted.is(Planted::AbandonKeepsHolder) {
+            volume.guests.take_disk(TAKER, time_ms);
+            (volume.generation, volume.holder, volume.unclaimed) = (generation, None, false);
+            (volume.replicas_equal, volume.holder_revoked) = (false, true);
+            volume.history.record_grant(generation, true);
+        }
         // A device that returns after all may have writes below its watermark that the others lack (rule 72).
         volume.note_rewritten();
         volume.revise_urgently();
@@ -200,6 +203,17 @@ mod tests {
         let before = volume.clone();
         fixture.apply(abandon(&[1, 2])).unwrap();
         assert_eq!(fixture.0.volumes()[&GROUP.volume], before, "a retry changes nothing");
+    }
+
+    #[test]
+    fn former_holder_cannot_change_the_group_unless_the_planted_bug_keeps_it() {
+        for planted in [Planted::Nothing, Planted::AbandonKeepsHolder] {
+            let mut fixture = cluster(create_with(3), &[1, 2]);
+            fixture.0.planted = planted;
+            fixture.apply(abandon(&[1, 2])).unwrap();
+            let is_accepted = fixture.configure(1, 2, &[3], &[1]).is_ok();
+            assert_eq!(is_accepted, planted.is(Planted::AbandonKeepsHolder), "{planted}");
+        }
     }
 
     #[test]

@@ -183,8 +183,10 @@ impl World {
         {
             self.restart_with_new_disk();
         }
-        if self.is_bad_disk_blocking_without_spare() || self.is_replaced_disk_without_spare() {
+        let spares = self.unusable_spares_for_bad_disk();
+        if !spares.is_empty() || self.is_replaced_disk_without_spare() {
             self.make_room()?;
+            spares.into_iter().for_each(|node| self.fill(node, false));
         }
         if self.is_bad_disk_blocking_its_only_place() {
             self.restart_with_new_disk();
@@ -197,19 +199,22 @@ impl World {
         Ok(())
     }
 
-    /// Whether the faults have ended, a replica on the faulty disk blocks its group, and all nodes that could replace
-    /// it are draining. With a damaged index, I/O "waits until a spare device has a new replica" (the guide's
-    /// `reference/devices.md`), and a draining node gets no new replicas.
-    fn is_bad_disk_blocking_without_spare(&self) -> bool {
-        let victim = self.victim();
-        if self.faulting.active || !self.may_be_unusable(victim) {
-            return false;
-        }
-        let Some(state) = self.newest_state() else { return false };
-        self.groups_held_up_by_bad_disk().iter().any(|(_, group)| {
-            let spares = self.spares_for_bad_disk(group);
-            !spares.is_empty() && spares.iter().all(|node| self.is_draining(state, *node))
-        })
+    /// Returns the nodes that could take a replica on the faulty disk that blocks its group, if the faults have ended
+    /// and all of them are draining or full. With a damaged index, I/O "waits until a spare device has a new replica"
+    /// (the guide's `reference/devices.md`), and such a node gets no new replicas.
+    fn unusable_spares_for_bad_disk(&self) -> Vec<u8> {
+        let may_block = !self.faulting.active && self.may_be_unusable(self.victim());
+        let Some(state) = self.newest_state().filter(|_| may_block) else {
+            return Vec::new();
+        };
+        let full = self.setup.full_nodes();
+        let is_unusable = |node: &u8| self.is_draining(state, *node) || full.contains(node);
+        let held_up = self.groups_held_up_by_bad_disk();
+        let spares = held_up.iter().map(|(_, group)| self.spares_for_bad_disk(group));
+        spares
+            .filter(|spares| spares.iter().all(is_unusable))
+            .flatten()
+            .collect()
     }
 
     /// Whether everything has healed, the faulty disk was replaced, and a group has lost its quorum with it and has no

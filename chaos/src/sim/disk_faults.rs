@@ -599,6 +599,36 @@ mod tests {
         Ok(())
     }
 
+    #[test]
+    fn operator_frees_the_full_spares_of_a_replica_with_a_damaged_index() -> Result<(), Violation> {
+        let mut options = cluster_options(Planted::Nothing);
+        options.set_copies(2);
+        let mut world = World::new(options, Trace::new(Keep::Hash));
+        world.set_up()?;
+        let session = world.open_and_await()?;
+        (0..EARLIER_WRITES).try_for_each(|write| world.write_block(session, write % BLOCKS))?;
+        world.heal()?;
+        world.pass(REPORT_INTERVAL)?;
+        let members = world.in_sync_nodes(world.group_at(0, 0)).unwrap();
+        while world.victim() != members[0] {
+            world.options.seed += 1;
+        }
+        let spare = (0..world.options.nodes).find(|node| !members.contains(node)).unwrap();
+        world.fill(spare, true);
+        world.pass(REPORT_INTERVAL)?;
+        damage_index(&mut world, members[0])?;
+        world.submit(session, Plan::write(0, 1))?;
+        world.collect_network();
+        world.pass(Duration::from_secs(60))?;
+        assert!(!world.sessions[session].guest.in_flight.is_empty(), "the write waits");
+
+        world.begin_bad_disk();
+        world.complete()?;
+        assert!(world.setup.full_nodes().is_empty());
+        assert!(world.in_sync_nodes(world.group_at(0, 0)).unwrap().contains(&spare));
+        Ok(())
+    }
+
     /// Restarts `node` with a damaged index of the volume's first block.
     fn damage_index(world: &mut World, node: u8) -> Result<(), Violation> {
         world.kill(Process::Node(node), true);

@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_proto::disk::{DiskCompletion, DiskGeometry};
 use cairn_proto::ids::CommitSeq;
+use cairn_proto::level::Level;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
@@ -506,6 +507,14 @@ impl Recovery {
         io.counters.superblocks_damaged = self.damaged_superblocks.len() as u64;
         io.counters.map_copies_damaged = loaded.map_copies_damaged;
         io.counters.index_parts_lost = loaded.lost_parts.count;
+        // A faulty disk may have lost the write that raised the level of its last intact superblock copy. The records
+        // then show the level, and all copies are rewritten, so that an older program refuses the device again.
+        let of_records = loaded.index.notes().iter().map(|(subject, _)| subject.level()).max();
+        let is_missing = |level: &Level| *level > superblock.level() && *level <= self.limits.program_level;
+        let (superblock, outdated) = match of_records.filter(is_missing) {
+            Some(level) => (superblock.raised_to(level), &[0, 1, 2][..]),
+            None => (superblock, &self.damaged_superblocks[..]),
+        };
         let engine = Engine::new(RecoveredState {
             cx: Context {
                 identity: superblock.identity,
@@ -525,7 +534,7 @@ impl Recovery {
                 directory: loaded.directory,
                 log_pages: loaded.log_pages,
             },
-            scrub: Scrub::new(SuperblockRewrites::new(superblock, &self.damaged_superblocks)),
+            scrub: Scrub::new(SuperblockRewrites::new(superblock, outdated)),
             lost_parts: loaded.lost_parts,
         });
         let other = header.slot().other();

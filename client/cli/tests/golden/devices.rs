@@ -343,6 +343,26 @@ fn store_refuses_device_if_any_superblock_copy_has_a_newer_feature_level() {
 }
 
 #[test]
+fn level_is_taken_from_the_records_if_only_an_old_superblock_copy_is_intact() {
+    let copies = Superblock::copies(GEOMETRY.blocks);
+    let mut rig = open_as(Level::TEST_ONLY, formatted(GEOMETRY));
+    let old = *rig.device.peek(copies[0]);
+    rig.store.raise_level(rig.now, Level::TEST_ONLY);
+    while rig.store.note(NoteSubject::TestOnly).is_none() {
+        rig.call(put_note(NoteSubject::TestOnly, "node-1"));
+        rig.advance_time();
+    }
+    let mut device = rig.device;
+    device.poke(copies[0], &old);
+    copies[1..].iter().for_each(|copy| device.flip_bit(*copy, 100));
+
+    let rig = open_as(Level::TEST_ONLY, device);
+    assert_eq!(rig.store.level(), Level::TEST_ONLY);
+    let levels = copies.map(|copy| Superblock::decode(rig.device.peek(copy)).unwrap().level());
+    assert_eq!(levels, [Level::TEST_ONLY; 3]);
+}
+
+#[test]
 fn power_cut_during_upgrade_never_leaves_new_format_record_with_old_superblock() {
     let levels = |device: &MemoryDevice| {
         Superblock::copies(GEOMETRY.blocks).map(|copy| Superblock::decode(device.peek(copy)).unwrap().level())

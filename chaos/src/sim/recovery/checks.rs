@@ -111,17 +111,22 @@ impl Seen {
             .retain(|of, hold| *of != (process, id) || hold.number > number);
     }
 
-    /// Returns the first epoch that had the in-sync members of `epoch`, if the write quorum was higher before (rule
-    /// RC5). The holder may learn the lower quorum only together with a later epoch, and then completes a write that it
-    /// has sent to the same members under an earlier one.
-    fn epoch_before_lower_quorum(&self, id: GroupId, epoch: Epoch) -> Option<Epoch> {
+    /// Returns the first epoch that had the in-sync members of `epoch`, if its write quorum is below `highest`, which
+    /// the holder may have used before (rules RC2 and RC5). The holder may learn the lower quorum only together with a
+    /// later epoch, and then completes a write that it has sent to the same members under an earlier one.
+    fn epoch_before_lower_quorum(&self, id: GroupId, epoch: Epoch, highest: u8) -> Option<Epoch> {
         let mut newest_first = self.writers.iter().rev().filter(|(key, _)| key.0 == id);
         let (key, (members, _)) = newest_first.find(|((_, (_, of)), _)| *of == epoch)?;
-        let mut earlier = newest_first.clone().map(|(old_key, _)| self.guaranteed[old_key]);
-        let was_higher = earlier.any(|quorum| quorum > self.guaranteed[key]);
-        let unchanged = newest_first.take_while(|(_, (old_members, _))| old_members == members);
-        let ((_, (_, first)), _) = unchanged.last()?;
-        was_higher.then_some(*first)
+        let mut first = epoch;
+        for ((_, (_, earlier)), (old_members, _)) in newest_first {
+            if old_members != members {
+                // One command can admit a member and then lower the quorum. Only its response has the epoch in between.
+                first = first.min(Epoch(earlier.0 + 1));
+                break;
+            }
+            first = *earlier;
+        }
+        (highest > self.guaranteed[key] && first < epoch).then_some(first)
     }
 
     /// Returns the number of group configurations that have been committed so far.
@@ -359,10 +364,11 @@ impl World {
             index,
         };
         let epoch = held_since.copied().unwrap_or(group.epoch);
+        let highest = self.changes.highest_quorum(op.volume).unwrap_or_default();
         let epoch = self
             .recoveries
             .seen
-            .epoch_before_lower_quorum(id, epoch)
+            .epoch_before_lower_quorum(id, epoch, highest)
             .unwrap_or(epoch);
         let describes = |found: &VolumeReport, bytes: u64| {
             let known = found
@@ -466,5 +472,28 @@ impl World {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_may_be_from_an_earlier_epoch_with_the_same_members_after_a_raise_was_taken_back() {
+        let id = GroupId {
+            volume: VolumeId(1),
+            index: GroupIndex(0),
+        };
+        let mut seen = Seen::default();
+        for (epoch, members) in [(13, 2), (15, 3), (16, 3)] {
+            let key = (id, (ClusterIncarnation::default(), Epoch(epoch)));
+            seen.writers.insert(key, (vec![DeviceId::default(); members], 2));
+            seen.guaranteed.insert(key, 2);
+        }
+        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(15), 4), Some(Epoch(14)));
+        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(15), 2), None);
+        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(16), 4), Some(Epoch(14)));
+        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(13), 4), None);
     }
 }

@@ -466,14 +466,14 @@ impl World {
             // raised the level (rule U4).
             for (&volume, found) in state.discovered().iter().filter(|(_, it)| it.deferred.is_none()) {
                 // The users of schedules purge volumes, which an older source of the recovery still lists.
-                if !world.has_guest(volume) && found.coverage(&state.recovery().reported) == Coverage::Missing {
+                if !world.has_guest(volume) && found.coverage(&state) == Coverage::Missing {
                     world.count("discard-not-seen");
                     world.command(DiscardFound { volume }.into())?;
                     continue;
                 }
                 // A volume can look incomplete because a member never got its replica. All surviving devices have
                 // reported, so accepting the loss must not lose any data.
-                let accept_loss = found.coverage(&state.recovery().reported) != Coverage::Complete;
+                let accept_loss = found.coverage(&state) != Coverage::Complete;
                 world.count(if accept_loss { "adopt-short" } else { "adopt" });
                 world.command(
                     AdoptVolume {

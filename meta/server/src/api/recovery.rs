@@ -160,7 +160,7 @@ fn describe(state: &State, awaits_clients: bool) -> Recovery {
 }
 
 pub(crate) fn to_found(state: &State, id: VolumeId, found: &DiscoveredVolume) -> RecoveredVolume {
-    let sight = match found.coverage(&state.recovery().reported) {
+    let sight = match found.coverage(state) {
         // Without the newest record, it is unknown which groups the volume has.
         _ if state.awaits_level(id) => RecoveredState::AwaitsLevel,
         Coverage::Complete => RecoveredState::Complete,

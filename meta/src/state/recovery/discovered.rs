@@ -15,6 +15,7 @@ use cairn_proto::volume_report::VolumeReport;
 use super::DiscoveredHistory;
 use super::descriptor::level_of;
 use crate::limits::FOUND_REPLICAS_MAX;
+use crate::state::State;
 use crate::state::codec::record;
 use crate::state::model::{Holder, Volume};
 
@@ -114,11 +115,10 @@ impl DiscoveredVolume {
         configs.flat_map(|config| config.devices().chain(config.rescue.iter().copied()))
     }
 
-    /// Returns how completely the reported replicas cover the volume. `reported` is the set of devices that have
-    /// finished reporting.
-    pub fn coverage(&self, reported: &BTreeSet<DeviceId>) -> Coverage {
+    /// Returns how completely the reported replicas cover the volume, in the recovery that `state` is in.
+    pub fn coverage(&self, state: &State) -> Coverage {
         let is_complete =
-            |volume: &Volume| indexes(volume).all(|index| self.complete_config(volume, index, reported).is_some());
+            |volume: &Volume| indexes(volume).all(|index| self.complete_config(volume, index, state).is_some());
         if self.record.as_ref().is_some_and(is_complete) {
             Coverage::Complete
         } else if self.groups.values().all(|group| group.copies.is_empty()) {
@@ -199,10 +199,10 @@ impl DiscoveredVolume {
     }
 
     /// Returns the configuration that each group should continue with, or `None` if the volume cannot be served.
-    pub(super) fn configs(&self, reported: &BTreeSet<DeviceId>, accept_loss: bool) -> Option<Vec<GroupConfig>> {
+    pub(super) fn configs(&self, state: &State, accept_loss: bool) -> Option<Vec<GroupConfig>> {
         let volume = self.record.as_ref()?;
-        let config = |index| match self.complete_config(volume, index, reported) {
-            None if accept_loss => self.with_loss(index, reported),
+        let config = |index| match self.complete_config(volume, index, state) {
+            None if accept_loss => self.with_loss(index, &state.recovery.reported),
             complete => complete.cloned(),
         };
         indexes(volume).map(config).collect()
@@ -210,19 +210,22 @@ impl DiscoveredVolume {
 
     /// Returns the newest known configuration of group `index` if enough of its members have reported a replica to the
     /// recovery that they must have every acknowledged write between them (M7).
-    fn complete_config(
-        &self,
-        volume: &Volume,
-        index: GroupIndex,
-        reported: &BTreeSet<DeviceId>,
-    ) -> Option<&GroupConfig> {
+    fn complete_config(&self, volume: &Volume, index: GroupIndex, state: &State) -> Option<&GroupConfig> {
+        let reported = &state.recovery.reported;
         let DiscoveredGroup { config, copies, .. } = self.groups.get(&index)?;
         let is_empty = self.generation == Generation::NONE;
         let shows = |device: &DeviceId| reported.contains(device) && (is_empty || copies.contains_key(device));
         let showing = config.in_sync.iter().filter(|device| shows(device)).count();
+        // A device that has lost writes may have forgotten a later configuration or size too. As in rule FD4, it counts
+        // only if no member is missing.
+        let is_witness = |id: &&DeviceId| shows(id) && !state.devices.get(*id).is_some_and(|it| it.lost_writes);
+        let counted = match config.in_sync.iter().all(|device| reported.contains(device)) {
+            true => showing,
+            false => config.in_sync.iter().filter(is_witness).count(),
+        };
         let is_complete = match volume.allow_single_replica {
             true => config.in_sync.iter().chain(&config.rescue).all(shows),
-            false => showing >= volume.quorums().seal(config.in_sync.len()),
+            false => counted >= volume.quorums().seal(config.in_sync.len()),
         };
         coverage::hit_if(showing > 0 && !is_complete, Mark::TooFewReplicasReported);
         // A member drops its replica only when a later configuration excludes it, so a dropped replica means that this

@@ -279,10 +279,7 @@ impl State {
         if !accept_loss || self.level_to_regain().is_some() {
             self.check_not_deferred(id)?;
         }
-        let known = found
-            .record
-            .as_ref()
-            .zip(found.configs(&self.recovery.reported, accept_loss));
+        let known = found.record.as_ref().zip(found.configs(self, accept_loss));
         let groups = known.and_then(|(volume, all)| {
             all.into_iter()
                 .map(|config| self.with_raised_epoch(volume, config))

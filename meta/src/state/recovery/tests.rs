@@ -116,7 +116,7 @@ impl Fixture {
     }
 
     fn sight(&self) -> Coverage {
-        self.0.discovered()[&V].coverage(&self.0.recovery.reported)
+        self.0.discovered()[&V].coverage(&self.0)
     }
 }
 
@@ -225,6 +225,19 @@ fn unknown_volume_survives_two_recoveries_and_is_adopted_once_all_members_report
     .unwrap();
     new.hear(&[7], &[&replica]);
     assert!(new.0.is_deleted(V));
+}
+
+#[test]
+fn recovery_counts_a_device_that_has_lost_writes_only_if_no_member_is_missing() {
+    let old = cluster();
+    let replica = old.replica(V);
+    let mut new = recovered(&old.0, 10);
+    new.hear(&[1, 2], &[&replica]);
+    assert_eq!(new.sight(), Coverage::Complete);
+    new.0.devices.get_mut(&device(2)).unwrap().lost_writes = true;
+    assert_eq!(new.sight(), Coverage::Partial);
+    new.hear(&[3], &[&replica]);
+    assert_eq!(new.sight(), Coverage::Complete);
 }
 
 #[test]

@@ -18,10 +18,10 @@ use crate::namespace::run_tool;
 
 /// The functions whose calls are counted, by their demangled symbols.
 const PROBED_FUNCTIONS: [(Quantity, &str); 4] = [
-    (Quantity::Checksums, "cairn_proto::checksum::ContentHash::of"),
-    (Quantity::Allocations, "mi_malloc_aligned"),
-    (Quantity::Allocations, "mi_zalloc_aligned"),
-    (Quantity::Allocations, "mi_realloc_aligned"),
+    (Quantity::Checksums, "<cairn_proto::checksum::ContentHash>::of"),
+    (Quantity::Allocations, "__rustc::__rust_alloc"),
+    (Quantity::Allocations, "__rustc::__rust_alloc_zeroed"),
+    (Quantity::Allocations, "__rustc::__rust_realloc"),
 ];
 const TRACEPOINTS: [(Quantity, &str); 2] = [
     (Quantity::SystemCalls, "raw_syscalls/sys_enter"),

@@ -34,7 +34,12 @@ const HOST_PROGRAMS: [&str; 2] = ["mke2fs", "e2fsck"];
 /// live migration, with any disk. The guest's kernel then crashes at the target.
 const MEMORY: &str = "393224K";
 /// `no_timer_check`: if an emulated CPU waits for a real one, the kernel's timer test fails and the kernel panics.
-const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet no_timer_check panic=-1 sysctl.kernel.hung_task_timeout_secs=30";
+///
+/// `maxcpus=1`: Linux patches its own code many times while it boots. If a second CPU runs that code meanwhile, QEMU
+/// 7.2 may keep the translation of a temporary breakpoint, and that CPU then traps for ever. So [`INIT`] starts the
+/// second CPU, and `noreplace-smp` spares the kernel the patches that this would need.
+const KERNEL_ARGUMENTS: &str =
+    "console=ttyS0 quiet no_timer_check maxcpus=1 noreplace-smp panic=-1 sysctl.kernel.hung_task_timeout_secs=30";
 /// Size of the file system of a bootable image, in bytes.
 pub const BOOT_IMAGE_BYTES: u64 = 64 << 20;
 /// Prefix of the last line of a scenario's output, which is followed by its exit status.
@@ -56,6 +61,7 @@ kernel_complaints() {
   dmesg | grep -iE 'I/O error|EXT4-fs (error|warning)|Remounting filesystem read-only|Aborting journal|blocked for more than|JBD2.*(error|abort)'
 }
 n=0; while [ ! -b /dev/vda ]; do n=$((n+1)); [ $n -gt 100 ] && { say "no disk /dev/vda"; end 1; }; sleep 0.1; done
+for cpu in /sys/devices/system/cpu/cpu[1-9]; do [ ! -d $cpu ] || must sh -c "echo 1 > $cpu/online"; done
 . /scenario
 end 0
 "#;

@@ -164,6 +164,9 @@ impl World {
         let handle = session.handle;
         let volume = session.volume;
         self.device_asks(index, number, plan);
+        if self.options.recoveries > 0 {
+            self.note_submitted(index, number);
+        }
         let numbers = [
             32,
             client.into(),

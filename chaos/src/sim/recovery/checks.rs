@@ -49,6 +49,9 @@ pub(in crate::sim) struct Seen {
     /// The write quorum that the metadata guarantees to readers in each configuration.
     guaranteed: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), u8>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
+    /// The epoch that its holder had when a write was submitted. Recorded only once a change of the volume's redundancy
+    /// has been requested.
+    submitted_in: BTreeMap<OpNumber, Epoch>,
     /// The volumes that each device had when it first listed them under the current metadata incarnation. The key is
     /// not the node, because a device can move to another node.
     pub(in crate::sim) listings: BTreeMap<DeviceId, Vec<VolumeReport>>,
@@ -111,10 +114,11 @@ impl Seen {
             .retain(|of, hold| *of != (process, id) || hold.number > number);
     }
 
-    /// Returns the first epoch that had the in-sync members of `epoch`, if its write quorum is below `highest`, which
-    /// the holder may have used before (rules RC2 and RC5). The holder may learn the lower quorum only together with a
-    /// later epoch, and then completes a write that it has sent to the same members under an earlier one.
-    fn epoch_before_lower_quorum(&self, id: GroupId, epoch: Epoch, highest: u8) -> Option<Epoch> {
+    /// Returns the earliest epoch under which `write` may have reached its quorum, if that is before `epoch`, in which
+    /// it was acknowledged. That needs a write quorum below `highest`, which the holder may have used before (rules RC2
+    /// and RC5). The holder may learn the lower quorum only together with a later epoch, and then completes a write
+    /// that it has sent to the same members under an earlier one.
+    fn epoch_before_lower_quorum(&self, write: OpNumber, id: GroupId, epoch: Epoch, highest: u8) -> Option<Epoch> {
         let mut newest_first = self.writers.iter().rev().filter(|(key, _)| key.0 == id);
         let (key, (members, _)) = newest_first.find(|((_, (_, of)), _)| *of == epoch)?;
         let mut first = epoch;
@@ -126,6 +130,7 @@ impl Seen {
             }
             first = *earlier;
         }
+        let first = self.submitted_in.get(&write).map_or(first, |it| first.max(*it));
         (highest > self.guaranteed[key] && first < epoch).then_some(first)
     }
 
@@ -333,24 +338,35 @@ impl World {
             .insert((process, id), Hold { number, epochs });
     }
 
+    /// Returns the group of `number` and the epoch that its holder has now, if that operation writes a single block.
+    fn holder_epoch(&self, of_session: usize, number: OpNumber) -> Option<(GroupIndex, Epoch)> {
+        let session = &self.sessions[of_session];
+        let op = self.history.op(number);
+        if op.kind != OpKind::Write || op.blocks().count() != 1 {
+            return None;
+        }
+        let index = self.group_at(session.volume, op.blocks().start).index;
+        let status = self.client(session.client)?.status(session.handle)?;
+        let group = status.groups.iter().find(|group| group.group == index)?;
+        Some((index, group.epoch))
+    }
+
+    /// Records the holder's epoch for the operation `number`, which is being submitted.
+    pub(in crate::sim) fn note_submitted(&mut self, of_session: usize, number: OpNumber) {
+        if self.changes.highest_quorum(self.history.op(number).volume).is_some()
+            && let Some((_, epoch)) = self.holder_epoch(of_session, number)
+        {
+            self.recoveries.seen.submitted_in.insert(number, epoch);
+        }
+    }
+
     /// Checks that a metadata recovery could find the single-block write `number`, which was just acknowledged. Enough
     /// devices must store the configuration under which it completed, and a volume size that includes its block. A node
     /// that can't be inspected counts as storing both.
     pub(in crate::sim) fn check_findable(&self, of_session: usize, number: OpNumber) -> Result<(), Violation> {
         let session = &self.sessions[of_session];
         let op = self.history.op(number);
-        if op.kind != OpKind::Write || op.blocks().count() != 1 {
-            return Ok(());
-        }
-        let index = self.group_at(session.volume, op.blocks().start).index;
-        let status = self
-            .client(session.client)
-            .and_then(|client| client.status(session.handle));
-        let Some(group) = status
-            .into_iter()
-            .flat_map(|it| it.groups)
-            .find(|group| group.group == index)
-        else {
+        let Some((index, epoch)) = self.holder_epoch(of_session, number) else {
             return Ok(());
         };
         let hold = self
@@ -363,12 +379,12 @@ impl World {
             volume: op.volume,
             index,
         };
-        let epoch = held_since.copied().unwrap_or(group.epoch);
+        let epoch = held_since.copied().unwrap_or(epoch);
         let highest = self.changes.highest_quorum(op.volume).unwrap_or_default();
         let epoch = self
             .recoveries
             .seen
-            .epoch_before_lower_quorum(id, epoch, highest)
+            .epoch_before_lower_quorum(number, id, epoch, highest)
             .unwrap_or(epoch);
         let describes = |found: &VolumeReport, bytes: u64| {
             let known = found
@@ -480,7 +496,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_may_be_from_an_earlier_epoch_with_the_same_members_after_a_raise_was_taken_back() {
+    fn only_a_write_in_flight_may_be_from_an_earlier_epoch_after_a_raise_was_taken_back() {
         let id = GroupId {
             volume: VolumeId(1),
             index: GroupIndex(0),
@@ -491,9 +507,14 @@ mod tests {
             seen.writers.insert(key, (vec![DeviceId::default(); members], 2));
             seen.guaranteed.insert(key, 2);
         }
-        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(15), 4), Some(Epoch(14)));
-        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(15), 2), None);
-        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(16), 4), Some(Epoch(14)));
-        assert_eq!(seen.epoch_before_lower_quorum(id, Epoch(13), 4), None);
+        let (before_request, before_epoch_16, in_epoch_16) = (1, 2, 3);
+        seen.submitted_in = [(before_epoch_16, Epoch(15)), (in_epoch_16, Epoch(16))].into();
+        let earliest = |write, epoch, highest| seen.epoch_before_lower_quorum(write, id, Epoch(epoch), highest);
+        assert_eq!(earliest(before_request, 15, 4), Some(Epoch(14)));
+        assert_eq!(earliest(before_request, 15, 2), None);
+        assert_eq!(earliest(before_request, 16, 4), Some(Epoch(14)));
+        assert_eq!(earliest(before_request, 13, 4), None);
+        assert_eq!(earliest(before_epoch_16, 16, 4), Some(Epoch(15)));
+        assert_eq!(earliest(in_epoch_16, 16, 4), None);
     }
 }

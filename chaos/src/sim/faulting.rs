@@ -150,6 +150,13 @@ impl World {
             self.unstick(node, tokens);
             self.end_of_failed(node);
         }
+        // The phase with faults may end before its time, when the guests have done all their operations.
+        self.setup.movers_fail_until = Time::ZERO;
+        for slot in self.slots.values_mut() {
+            if let Some(Actor::Mover(mover)) = &mut slot.actor {
+                mover.heal();
+            }
+        }
         for process in self.processes() {
             if let Some(slot) = self.slots.get_mut(&process)
                 && std::mem::take(&mut slot.frozen) > 0

@@ -66,8 +66,8 @@ pub(super) struct Setup {
     meta_snapshots: (u64, u64),
     meta_flush: Duration,
     rebuild_after: Duration,
-    /// Duration of the phase with faults.
-    faulty: Duration,
+    /// The virtual time until which movers fail some of their jobs.
+    pub(super) movers_fail_until: Time,
     /// Number of racks, or zero if nodes have none.
     racks: u8,
     sizes: Option<Sizes>,
@@ -115,7 +115,7 @@ impl Setup {
             meta_snapshots: *rng.pick(&[(8, 2), (30, 10), (4096, 1024)]),
             meta_flush: Duration::from_micros(*rng.pick(&[0, 300, 4000])),
             rebuild_after: options.rebuild_after,
-            faulty: options.faulty,
+            movers_fail_until: Time::ZERO + options.faulty,
             racks: options.racks,
             sizes: options.sizes,
             devices: (0..options.nodes).map(|i| first_device(options.seed, i)).collect(),
@@ -353,7 +353,7 @@ impl Setup {
                 index,
                 run,
                 self.metas,
-                Time::ZERO + self.faulty,
+                self.movers_fail_until,
             ))),
             Process::Twin => {
                 let registration = self.twin.clone().expect("the host was cloned");

@@ -54,6 +54,11 @@ impl MoverActor {
         }
     }
 
+    /// Lets all jobs succeed from now on.
+    pub(in crate::sim) fn heal(&mut self) {
+        self.fails_until = Time::ZERO;
+    }
+
     pub(super) fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
         if let Input::Net(Delivery::Message {
             message: Msg::Answer { id, answer },

@@ -190,8 +190,7 @@ impl Options {
     pub(super) fn use_calendar(&mut self) {
         self.use_schedules();
         self.calendar = true;
-        // The phase with faults ends early at `ops_max` operations. Raise the limit, so that the phase lasts as long as
-        // the movers fail jobs.
+        // The phase with faults ends early at `ops_max` operations. Raise the limit, so that it covers most stops.
         self.ops_max = 2000;
     }
 }
@@ -310,5 +309,41 @@ impl World {
             self.await_promise(PROMISE, WORK_BOUND, poll, World::missing_run)?;
         }
         self.await_promise(PROMISE, WORK_BOUND, poll, World::missing_upkeep)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::swarm::Scenario;
+    use crate::sim::trace::{Keep, Trace};
+
+    #[test]
+    fn movers_fail_no_job_after_a_phase_of_faults_that_has_ended_early() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let options = Options {
+            ops_max: 5,
+            ..Options::new(1, &Scenario::Calendar.with(&[]))
+        };
+        let planned_end = Time::ZERO + options.faulty;
+        let mut world = World::new(options, Trace::new(Keep::Hash));
+        world.set_up()?;
+        world.load()?;
+        world.heal()?;
+        world.complete()?;
+        let ended_jobs = |world: &World| world.schedules.checked.backups().ended.clone();
+        let earlier = ended_jobs(&world);
+        while world.now() < planned_end {
+            world.skip_if_due();
+            world.pass(STAY.1)?;
+        }
+        let mut later = Vec::from_iter(ended_jobs(&world).iter().map(|(id, job)| (*id, job.end.clone())));
+        later.retain(|(id, _)| !earlier.contains_key(id));
+        assert!(later.len() >= 20, "too few jobs to show anything: {later:?}");
+        later.retain(|(_, end)| end.as_ref().is_some_and(|it| it.failure.is_some()));
+        assert!(later.is_empty(), "{later:?}");
+        Ok(())
     }
 }

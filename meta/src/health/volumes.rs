@@ -14,6 +14,7 @@ use crate::leader::heal::condition::{GroupCondition, HealthEvaluator, RepairStat
 use crate::leader::{ClusterView, late_writes, replica_waits, waits};
 use crate::limits::{COMMAND_SILENCE_MS, UNHEALTHY_MAX};
 use crate::state::access::{Access, Rpc};
+use crate::state::model::DeviceState;
 
 /// Returns the health of volume `id` and of all its groups, or `None` if the volume does not exist.
 pub fn volume(cluster: &ClusterView<'_>, id: VolumeId) -> Option<VolumeHealth> {
@@ -67,8 +68,12 @@ pub(super) fn check(
     }
     if totals.one_left > 0 {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::has_one_left, "down to one replica");
-        let cure = "One more failure may cause data loss. Bring the nodes and devices that are down back online";
-        report(Problem::new(ProblemCode::OneReplicaLeft, format!("{volumes}. {cure}")).with_extent(totals.one_left));
+        let cure = match are_missing_replicas_up(cluster, unhealthy) {
+            true => "The other replicas' devices are up: `cairn explain heal` shows what their repair waits for",
+            false => "Bring the nodes and devices that are down back online",
+        };
+        let message = format!("{volumes}. One more failure may cause data loss. {cure}");
+        report(Problem::new(ProblemCode::OneReplicaLeft, message).with_extent(totals.one_left));
     }
     if totals.degraded > totals.in_maintenance {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::is_degraded, "degraded");
@@ -122,6 +127,21 @@ pub(super) fn check(
             ),
         ));
     }
+}
+
+/// Whether some of `volumes` have a group with one replica left, and all missing replicas of these groups are on
+/// devices that are up. Such a replica may be catching up, or have a damaged index.
+fn are_missing_replicas_up(cluster: &ClusterView<'_>, volumes: &[VolumeCondition]) -> bool {
+    let repairs = volumes.iter().flat_map(|volume| {
+        let has_one_left = |index| volume.groups.iter().any(|it| it.index == index && it.has_one_left());
+        volume.repairs.iter().filter(move |repair| has_one_left(repair.index))
+    });
+    let mut repairs = repairs.peekable();
+    let is_up = |device: &DeviceId| {
+        let is_active = cluster.state.devices().get(device).map(|it| it.state) == Some(DeviceState::Active);
+        is_active && cluster.leader.observations().is_served(device, cluster.now)
+    };
+    repairs.peek().is_some() && repairs.all(|repair| is_up(&repair.device))
 }
 
 /// Describes the worst effect that the damage in the `unhealthy` volumes has on their reads.

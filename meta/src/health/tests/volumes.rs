@@ -1,9 +1,10 @@
 //! Problems of volumes.
 
+use cairn_api::ProblemCode;
 use cairn_api::admin::RebuildOutlook;
 use cairn_proto::ids::NodeId;
 
-use super::{Case, Cured, eject_device_1, fill_device_1, schedule, start_nodes, stop_nodes, with_volume};
+use super::{Case, Cured, eject_device_1, fill_device_1, problems, schedule, start_nodes, stop_nodes, with_volume};
 use crate::health::operator;
 use crate::leader::testing::Rig;
 use crate::limits::{COMMAND_SILENCE_MS, SCHEDULE_PAUSE_MS, SNAPSHOT_FREE_PERCENT_MIN};
@@ -159,4 +160,22 @@ fn status_promises_a_rebuild_only_with_a_spare_and_enough_replicas() {
     assert_eq!(outlook(&mut rig), (RebuildOutlook::Possible, true));
     stop_nodes(&mut rig, &[2]);
     assert_eq!(outlook(&mut rig), (RebuildOutlook::TooFewReplicas, false));
+}
+
+#[test]
+fn one_replica_left_advises_bringing_devices_back_only_if_one_is_down() {
+    let advises_it = |rig: &mut Rig| {
+        let reported = problems(rig, ProblemCode::OneReplicaLeft);
+        reported[0].message.contains("back online")
+    };
+    let mut rig = Rig::new(2);
+    let mut volume = create_with(2);
+    volume.settings.allow_single_replica = true;
+    rig.apply(volume);
+    rig.apply(attach("v", 1, false));
+    assert_eq!(rig.fixture.configure(1, 1, &[2], &[]), Ok(None));
+    rig.pass(2);
+    assert!(!advises_it(&mut rig));
+    stop_nodes(&mut rig, &[1]);
+    assert!(advises_it(&mut rig));
 }

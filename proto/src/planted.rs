@@ -357,6 +357,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     FailedNotAwaited = ("failed-not-awaited", "meta"),
     /// Planted bug: the holder keeps a volume whose lost members an operator has given up (rule FD19).
     AbandonKeepsHolder = ("abandon-keeps-holder", "meta"),
+    /// Planted bug: after an accepted loss, a holder may eject a survivor that nobody has compared (rule FD21).
+    SurvivorNotAwaited = ("survivor-not-awaited", "meta"),
     /// Planted bug: replicas are replaced although it is their client that is cut off (rule NP3).
     CutOffMoves = ("cut-off-moves", "meta"),
     /// Planted bug: a device that the volume's client can't reach is chosen as a spare (rule NP4).

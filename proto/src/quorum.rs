@@ -40,7 +40,8 @@ impl Quorums {
 
     /// Returns how many of a group's `in_sync` replicas must have recorded a new writer's fencing token before it may
     /// use the group. The remaining replicas are then too few to acknowledge a write of an earlier writer (`S(I)`, rule
-    /// 6).
+    /// 6). A group needs more after an accepted loss, so use its own
+    /// [`seal_quorum`](crate::replication::GroupConfig::seal_quorum).
     pub fn seal(self, in_sync: usize) -> usize {
         (in_sync + 1).saturating_sub(self.write_quorum.into()).max(1)
     }

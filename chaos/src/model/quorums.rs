@@ -1,4 +1,5 @@
-//! Model of a change of the number of replicas and the write quorum (rules RC1 to RC5).
+//! Model of a change of the number of replicas and the write quorum (rules RC1 to RC5), and of an operator who gives
+//! up lost members (rules FD19 and FD21).
 //!
 //! The model has one group with one block. Holders come and go, and old ones keep writing. The responses of the
 //! metadata servers and the confirmations of holders arrive late, repeatedly or never. The main model verifies
@@ -8,6 +9,7 @@
 //! have the last acknowledged write.
 
 use cairn_proto::quorum::Quorums;
+use cairn_proto::replication::Provenance;
 use cairn_testkit::rng::Rng;
 
 use super::state::{DEVICES, Set};
@@ -35,6 +37,8 @@ pub enum Rule {
     RecoveryCancels,
     /// Rule RC5: a probe starts over when the quorum has changed.
     ProbeRestarts,
+    /// Rule FD21: all survivors of an accepted loss are compared.
+    AllSurvivors,
 }
 
 /// Each rule with its name for `--without`, and what happens without it.
@@ -84,6 +88,11 @@ pub const RULES: &[(Rule, &str, &str)] = &[
         "RC5",
         "a probe keeps the quorum that it started with",
     ),
+    (
+        Rule::AllSurvivors,
+        "FD21",
+        "the usual quorum of the survivors of an accepted loss is compared",
+    ),
 ];
 
 /// Version of a write: its generation and its sequence number.
@@ -112,6 +121,7 @@ struct Device {
 struct Holder {
     policy: Policy,
     in_sync: Set,
+    origin: Provenance,
     is_attached: bool,
     /// The newest version that the holder has found or acknowledged, and the members known to have it.
     newest: Version,
@@ -121,6 +131,7 @@ struct Holder {
 struct World {
     without: Option<Rule>,
     in_sync: Set,
+    origin: Provenance,
     /// The lowest and the guaranteed write quorum, and the requested number of replicas and write quorum.
     lowest: u8,
     guaranteed: u8,
@@ -171,6 +182,7 @@ impl World {
         let mut world = World {
             without,
             in_sync: Set((1 << replicas) - 1),
+            origin: Provenance::default(),
             lowest: quorum,
             guaranteed: quorum,
             target: (replicas, quorum),
@@ -227,6 +239,7 @@ impl World {
             12..=14 => self.refresh(rng, generation),
             15 | 16 => self.send_confirmation(generation),
             17 => self.receive_confirmation(rng),
+            18 if rng.chance(1, 4) => self.abandon(rng),
             18 => self.recover(),
             _ => self.change_members(rng),
         }
@@ -254,6 +267,22 @@ impl World {
         self.target = (replicas, self.lowest);
         self.announced = (self.guaranteed < self.lowest).then_some(self.policy().revision + 1);
         self.revise();
+    }
+
+    /// Gives up some members, which are powered off, with the writes that only they have.
+    fn abandon(&mut self, rng: &mut Rng) {
+        let survivors = draw_subset(rng, self.in_sync);
+        if survivors.is_empty() || survivors == self.in_sync {
+            return;
+        }
+        self.story.push(format!("all but {} are given up", names(survivors)));
+        for device in self.in_sync.minus(survivors).iter() {
+            self.devices[usize::from(device)].seal = usize::MAX;
+        }
+        self.in_sync = survivors;
+        self.origin.must_compare_all = self.obeys(Rule::AllSurvivors);
+        self.acknowledged = self.acknowledged.min(self.newest_on(survivors));
+        self.grant();
     }
 
     fn confirm(&mut self) {
@@ -284,6 +313,7 @@ impl World {
                 false => self.policies[0].0,
             },
             in_sync: self.in_sync,
+            origin: self.origin,
             is_attached: false,
             newest: (0, 0),
             complete: Set::NONE,
@@ -305,7 +335,8 @@ impl World {
     fn attach(&mut self, rng: &mut Rng, generation: usize) {
         let holder = self.holders[generation];
         let sealed = self.responding(rng, generation);
-        if holder.is_attached || sealed.len() < holder.policy.quorums.seal(holder.in_sync.len()) {
+        let needed = holder.origin.seal_quorum(holder.policy.quorums, holder.in_sync.len());
+        if holder.is_attached || sealed.len() < needed {
             return;
         }
         self.story.push(format!("h{generation} seals {}", names(sealed)));
@@ -445,6 +476,7 @@ impl World {
         }
         self.store_descriptor(generation, complete);
         self.in_sync = next;
+        self.origin.must_compare_all = false;
         self.holders[generation].in_sync = next;
         self.holders[generation].complete = complete;
         self.finish();
@@ -470,7 +502,7 @@ impl World {
                 ("a recovery", found_quorum),
             ];
             for (reader, quorum) in readers {
-                if members.len() >= fixed_quorum(quorum).seal(self.in_sync.len()) {
+                if members.len() >= self.origin.seal_quorum(fixed_quorum(quorum), self.in_sync.len()) {
                     let reached = names(members);
                     return Err(self.harm(&format!(
                         "{reader} that reaches {reached} misses {:?}",

@@ -36,9 +36,9 @@ impl World {
         };
         let groups = self.newest_groups().unwrap_or_default().into_iter();
         let short = groups.filter_map(|(id, group)| {
-            let quorums = state.volumes().get(&id.volume)?.quorums();
+            let volume = state.volumes().get(&id.volume)?;
             let left = Vec::from_iter(group.in_sync.iter().filter_map(|member| self.setup.node_of(member)));
-            let needed = quorums.seal(group.in_sync.len()).min(quorums.in_sync_min());
+            let needed = group.seal_quorum(volume).min(volume.quorums().in_sync_min());
             (group.in_sync.len() >= left.len() + 2 && left.len() < needed).then_some((id, left))
         });
         short.collect()
@@ -195,10 +195,10 @@ mod tests {
 
     use cairn_api::ProblemCode;
     use cairn_meta::state::command::AbandonReplicas;
-    use cairn_proto::planted::Planted;
+    use cairn_proto::planted::{BUILT_IN, Planted};
 
     use super::*;
-    use crate::sim::late_replica::tests::written_cluster;
+    use crate::sim::late_replica::tests::{written_cluster, written_cluster_with};
 
     #[test]
     fn group_that_loses_a_disk_and_its_replacement_is_reported_and_keeps_its_writes() -> Result<(), Violation> {
@@ -251,7 +251,15 @@ mod tests {
         assert_eq!(world.in_sync_nodes(group), Some(vec![survivor]));
 
         let volume = group.volume;
-        world.try_command(AbandonReplicas { volume, lost }.into())?;
+        let rejecting = Vec::new();
+        world.try_command(
+            AbandonReplicas {
+                volume,
+                lost,
+                rejecting,
+            }
+            .into(),
+        )?;
         world.collect_network();
         world.pass(Duration::from_secs(180))?;
         assert_eq!(world.in_sync_nodes(group).unwrap().len(), 3);
@@ -259,5 +267,61 @@ mod tests {
         assert!(world.errors.is_empty(), "{:?}", world.errors);
         let group_of = |_, block| world.group_at(0, block).index.0;
         world.history.check(&group_of).map(drop)
+    }
+
+    /// Abandons three of five replicas, and stops a survivor before a holder has compared it. Returns whether it is
+    /// still in sync when all timeouts have passed.
+    fn is_failed_survivor_awaited(planted: Planted) -> Result<bool, Violation> {
+        let mut world = written_cluster_with(5, planted, |it| it.volumes[0].allow_single_replica = true)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let [late, _, destroyed @ ..]: [u8; 5] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+        let lost = destroyed.map(|node| world.setup.device(node).uuid).to_vec();
+        for node in destroyed {
+            world.kill(Process::Node(node), true);
+            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
+        }
+        destroyed
+            .iter()
+            .try_for_each(|node| world.start(Process::Node(*node)))?;
+        world.pass(Duration::from_secs(120))?;
+
+        let volume = group.volume;
+        world.kill(Process::Node(late), true);
+        let rejecting = Vec::new();
+        world.try_command(
+            AbandonReplicas {
+                volume,
+                lost,
+                rejecting,
+            }
+            .into(),
+        )?;
+        world.collect_network();
+        world.pass(Duration::from_secs(300))?;
+        let members = world.in_sync_nodes(group).unwrap();
+        if !members.contains(&late) {
+            return Ok(false);
+        }
+        assert_eq!(members.len(), 2);
+        assert!(world.leader_status().unwrap().1.groups_unavailable > 0);
+
+        world.start(Process::Node(late))?;
+        world.pass(Duration::from_secs(300))?;
+        assert_eq!(world.in_sync_nodes(group).unwrap().len(), 5);
+        assert!(!world.newest_groups().unwrap()[&group].origin.must_compare_all);
+        world.read_everything()?;
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        let group_of = |_, block| world.group_at(0, block).index.0;
+        world.history.check(&group_of).map(|_| true)
+    }
+
+    #[test]
+    fn survivor_of_an_accepted_loss_is_not_ejected_before_it_was_compared() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        assert!(is_failed_survivor_awaited(Planted::Nothing)?);
+        assert_eq!(is_failed_survivor_awaited(Planted::SurvivorNotAwaited)?, !BUILT_IN);
+        Ok(())
     }
 }

@@ -116,6 +116,7 @@ const HIDDEN: &[Planted] = &[
     Planted::UnreachableNotAwaited,
     Planted::FailedNotAwaited,
     Planted::AbandonKeepsHolder,
+    Planted::SurvivorNotAwaited,
     Planted::OpenWriteNotCompared,
     Planted::OldWatermarkTrusted,
     Planted::ConfirmedUncopied,

@@ -104,6 +104,7 @@ fn config(group: GroupId) -> GroupConfig {
             incarnation: ClusterIncarnation(5),
             found: Epoch(6),
             loss_accepted: true,
+            must_compare_all: false,
         },
         proof: None,
     };

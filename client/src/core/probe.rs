@@ -179,13 +179,12 @@ impl ProbeRead {
         members > 0 && without.count() == members
     }
 
-    /// Returns whether all `members` have responded, or a quorum has responded without doubts and the newest version of
-    /// each block was readable.
-    fn is_complete(&self, settings: &VolumeSettings, members: usize) -> bool {
+    /// Returns whether all `members` have responded, or `quorum` of them have responded without doubts and the newest
+    /// version of each block was readable.
+    fn is_complete(&self, quorum: usize, members: usize) -> bool {
         let count = |wanted| self.requests.values().filter(|state| **state == wanted).count();
         let certain = count(ReadState::Responded);
-        (members > 0 && certain + count(ReadState::InDoubt) == members)
-            || (certain >= settings.quorums.seal(members) && self.is_readable())
+        (members > 0 && certain + count(ReadState::InDoubt) == members) || (certain >= quorum && self.is_readable())
     }
 
     /// Returns whether some device could read the newest version of each block.
@@ -446,6 +445,7 @@ impl Probe {
             // If a resize has added the group, it is still unknown here. The next retry fetches it.
             let config = held.groups.get(usize::from(group.0));
             let members = config.map_or(&[][..], |config| &config.in_sync);
+            let quorum = config.map_or(1, |config| config.seal_quorum(self.settings.quorums));
             // The rescue set may have writes that all members have lost (rule FD4).
             let lacks_witness = config.is_some_and(|it| !it.rescue.is_empty())
                 && read.requests.values().all(|state| *state != ReadState::Responded);
@@ -456,11 +456,11 @@ impl Probe {
             }
             // Any such quorum has every acknowledged write. A newer write that another device can't read is therefore
             // no error.
-            if read.complete.is_none() && read.intact.0.len() >= self.settings.quorums.seal(members.len()).max(1) {
+            if read.complete.is_none() && read.intact.0.len() >= quorum {
                 read.blocks = std::mem::take(&mut read.intact.1);
                 read.complete = Some(self.queries_sent);
             }
-            if read.complete.is_none() && read.is_complete(&self.settings, members.len()) && !lacks_witness {
+            if read.complete.is_none() && read.is_complete(quorum, members.len()) && !lacks_witness {
                 read.is_blocked_by_damage =
                     !read.is_readable() && config.is_some_and(|it| self.damage_waits.should_wait(now, group, it));
                 read.complete = (!read.is_blocked_by_damage).then_some(self.queries_sent);

@@ -218,7 +218,8 @@ pub fn accept_loss(cluster: &ClusterView<'_>, request: &AdoptVolumeRequest) -> R
 /// Returns the command that lets `volume` continue without the devices `lost` (rule FD19).
 ///
 /// # Errors
-/// One of them is up. The replicated state learns only after some seconds that a device has returned.
+/// One of them is up, and does not block a group under rule FD21. The replicated state learns only after some seconds
+/// that a device has returned.
 pub fn abandon_replicas(
     cluster: &ClusterView<'_>,
     volume: VolumeId,
@@ -226,13 +227,23 @@ pub fn abandon_replicas(
 ) -> Result<AbandonReplicas, Refusal> {
     let (state, observations) = (cluster.state, cluster.leader.observations());
     let is_up = |device: &DeviceId| is_active(state, device) && observations.served_for(device, cluster.now).is_some();
+    let is_blocking = |(id, device): &(GroupId, DeviceId)| {
+        let group = state.groups().get(id).filter(|_| id.volume == volume);
+        lost.contains(&device.uuid) && group.is_some_and(|it| it.origin.must_compare_all)
+    };
+    let refusing = observations.refusing(cluster.now).into_iter().filter(is_blocking);
+    let rejecting = Vec::from_iter(BTreeSet::from_iter(refusing.map(|(_, device)| device)));
     let mut members = state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
-    if let Some(device) = members.find(|device| lost.contains(&device.uuid) && is_up(device)) {
+    if let Some(device) = members.find(|it| lost.contains(&it.uuid) && is_up(it) && !rejecting.contains(it)) {
         let text = format!(
             "{} can't be declared lost, because it is up",
             state.describe_device(device)
         );
         return Err(Refusal::new(Code::HoldsReplicas, text));
     }
-    Ok(AbandonReplicas { volume, lost })
+    Ok(AbandonReplicas {
+        volume,
+        lost,
+        rejecting,
+    })
 }

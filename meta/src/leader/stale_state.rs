@@ -126,6 +126,7 @@ impl Evidence {
                 .in_sync
                 .iter()
                 .filter(|it| claim(it).is_some() || !self.compared.contains(it));
+            // The lost history may have ended rule FD21, so the lower quorum counts.
             group.has(device) && members.count() >= volume.quorums().seal(group.in_sync.len())
         };
         let is_old = !self.proven.is_empty() || !self.later_ids.is_empty();
@@ -208,7 +209,7 @@ impl ClusterView<'_> {
         let is_from_disk = Duration::from_millis(self.unix_ms.saturating_sub(volume.created_ms)) > uptime;
         let is_compared = |group: &Group| {
             let compared = group.in_sync.iter().filter(|device| evidence.compared.contains(device));
-            compared.count() >= volume.quorums().seal(group.in_sync.len())
+            compared.count() >= group.seal_quorum(volume)
         };
         let is_in_doubt = is_from_disk && uptime < Duration::from_millis(START_DOUBT_MS);
         match is_in_doubt && !self.state.groups_of(id).any(|(_, group)| is_compared(group)) {

@@ -624,6 +624,11 @@ impl Group {
             .filter(|moving| !matches!(moving.purpose, MovePurpose::Safety | MovePurpose::Reinstatement))
     }
 
+    /// Returns how many in-sync members a new holder of `volume` must seal and compare: `S(I)`.
+    pub fn seal_quorum(&self, volume: &Volume) -> usize {
+        self.origin.seal_quorum(volume.quorums(), self.in_sync.len())
+    }
+
     /// Returns whether `device` is an in-sync or joining member of the group.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.in_sync.contains(device) || self.joining.contains(device)

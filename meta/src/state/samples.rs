@@ -230,7 +230,7 @@ pub(crate) use sample_fields;
 
 sample_fields! { DeviceId { uuid incarnation } }
 sample_fields! { GroupId { volume index } }
-sample_fields! { Provenance { incarnation found loss_accepted } }
+sample_fields! { Provenance { incarnation found loss_accepted must_compare_all } }
 sample_fields! { VolumeReport { volume sealed descriptor groups table } }
 
 macro_rules! samples {

@@ -32,7 +32,7 @@ pub struct GroupConfig {
     pub proof: Option<Box<ConfigProof>>,
 }
 
-/// Record of how disaster recoveries of the metadata have affected a replica group's configuration (rule M5).
+/// Record of how disaster recoveries have affected a replica group's configuration (rules M5 and FD21).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Provenance {
     /// Incarnation of the cluster's metadata in which the configuration was committed. The incarnation increases with
@@ -43,6 +43,9 @@ pub struct Provenance {
     pub found: Epoch,
     /// True if an operator has accepted that writes may have been lost in a recovery.
     pub loss_accepted: bool,
+    /// True if the in-sync members have survived an accepted loss, and no holder is known to have compared them since.
+    /// An acknowledged write may then be on only one of them (rule FD21).
+    pub must_compare_all: bool,
 }
 
 impl Provenance {
@@ -60,21 +63,34 @@ impl Provenance {
         self.found.0 != 0
     }
 
-    /// Appends the wire encoding, little-endian.
+    /// Returns how many of the group's `in_sync` members together have every acknowledged write: `S(I)`.
+    pub fn seal_quorum(&self, quorums: Quorums, in_sync: usize) -> usize {
+        match self.must_compare_all {
+            true => in_sync.max(1),
+            false => quorums.seal(in_sync),
+        }
+    }
+
+    /// Appends the wire encoding, little-endian. The last byte has `loss_accepted` in bit 0, and `must_compare_all` in
+    /// bit 1.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.incarnation.0);
         out.put_u64(self.found.0);
-        out.put_u8(self.loss_accepted.into());
+        out.put_u8(u8::from(self.loss_accepted) | u8::from(self.must_compare_all) << 1);
     }
 
     /// Decodes the output of [`encode`](Self::encode).
     pub fn decode(reader: &mut Reader<'_>) -> Result<Provenance, DecodeError> {
         let incarnation = ClusterIncarnation(reader.u64()?);
         let found = Epoch(reader.u64()?);
+        let flags @ 0..=0b11 = reader.u8()? else {
+            return Err(DecodeError::Invalid("provenance"));
+        };
         Ok(Provenance {
             incarnation,
             found,
-            loss_accepted: reader.bool("loss accepted")?,
+            loss_accepted: flags & 0b01 != 0,
+            must_compare_all: flags & 0b10 != 0,
         })
     }
 }
@@ -93,6 +109,11 @@ pub struct Move {
 impl GroupConfig {
     /// Maximum encoded size in bytes.
     pub const BYTES_MAX: usize = 8 + 17 + 5 * 4 + (3 * MEMBERS_MAX + STALE_MAX + 2) * 24 + 1 + ConfigProof::BYTES;
+
+    /// Returns how many in-sync members a new holder must seal and compare: `S(I)`.
+    pub fn seal_quorum(&self, quorums: Quorums) -> usize {
+        self.origin.seal_quorum(quorums, self.in_sync.len())
+    }
 
     /// Returns the ordering key for configurations of the same group: a higher value is newer.
     pub fn order_key(&self) -> (ClusterIncarnation, Epoch) {

@@ -6,7 +6,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::layout::Layout;
 use cairn_proto::message::{Empty, Failed};
 use cairn_proto::quorum::Quorums;
-use cairn_proto::replication::GroupConfig;
+use cairn_proto::replication::{GroupConfig, Provenance};
 use cairn_proto::units::BlockRange;
 use proptest::prelude::*;
 
@@ -62,6 +62,7 @@ struct World {
     /// The ejected devices that the configuration lists.
     stale: Vec<usize>,
     rescue: Vec<usize>,
+    must_compare_all: bool,
     /// The devices that may have lost a newer write of the block.
     in_doubt: Vec<usize>,
     /// The devices that have no replica.
@@ -114,6 +115,7 @@ impl World {
             reads: 0,
             stale: Vec::new(),
             rescue: Vec::new(),
+            must_compare_all: false,
             in_doubt: Vec::new(),
             empty: Vec::new(),
             damaged: Vec::new(),
@@ -197,6 +199,10 @@ impl World {
                 in_sync: self.members.iter().copied().map(id).collect(),
                 stale: self.stale.iter().copied().map(id).collect(),
                 rescue: self.rescue.iter().copied().map(id).collect(),
+                origin: Provenance {
+                    must_compare_all: self.must_compare_all,
+                    ..Provenance::default()
+                },
                 ..GroupConfig::default()
             }],
             devices: (0..DEVICES)
@@ -442,6 +448,22 @@ fn probe_of_a_group_with_a_rescue_set_needs_a_response_free_of_doubt() {
         assert_eq!(world.floors.len(), usize::from(has_rescue_set), "{has_replica}");
         world.in_doubt.clear();
         world.empty.clear();
+        retry(&mut world);
+        assert!(world.floors.is_empty());
+    }
+}
+
+#[test]
+fn probe_of_uncompared_survivors_needs_all_of_them() {
+    for must_compare_all in [false, true] {
+        let mut world = World::new();
+        (world.members, world.must_compare_all) = (vec![0, 1], must_compare_all);
+        world.read();
+        for _ in 0..3 {
+            world.deliver(|it| it.device() != Some(1));
+            world.pass();
+        }
+        assert_eq!(world.floors.len(), usize::from(must_compare_all));
         retry(&mut world);
         assert!(world.floors.is_empty());
     }

@@ -32,7 +32,8 @@ pub struct GroupCondition {
     /// Number of the group's replicas that are out of date and waiting to be resynced, or new and waiting for their
     /// first copy of the data.
     pub stale: usize,
-    /// Whether fewer members are reachable than the write quorum requires.
+    /// Whether fewer members are reachable than the write quorum requires, or than the comparison after an accepted
+    /// loss does (rule FD21).
     pub below_quorum: bool,
     /// Whether only the volume's tenant says that replicas are missing: it runs its own exports, and no device of the
     /// group is down or being rebuilt. That makes the group degraded, but raises no critical problem (rule E3).
@@ -270,6 +271,8 @@ impl<'a> HealthEvaluator<'a> {
             .filter(|device| !self.availability.is_up(device) || !has_all(device));
         let is_excused =
             |device: &&DeviceId| self.state.is_in_maintenance(device) && !self.availability.is_lost(device);
+        let is_unusable = |device| !self.availability.is_up(device) || self.availability.refuses(id, device);
+        let lacks_survivor = group.origin.must_compare_all && group.in_sync.iter().any(is_unusable);
         GroupCondition {
             index: id.index,
             desired: volume.replicas.into(),
@@ -286,7 +289,7 @@ impl<'a> HealthEvaluator<'a> {
                 && group.rebuilding.is_empty()
                 && group.listed_devices().all(|device| self.availability.is_up(device))
                 && self.state.runs_own_exports(&volume.tenant),
-            below_quorum: answering.count() < volume.quorums().write(in_sync),
+            below_quorum: answering.count() < volume.quorums().write(in_sync) || lacks_survivor,
             phase: said
                 .map(|said| said.phase)
                 .or_else(|| self.observations.healthy_in(id).map(|_| GroupPhase::Serving)),

@@ -780,7 +780,7 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
 /// can never be filled. 3. No other group gets a spare any more.
 pub(super) fn reachable_replicas(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> Option<usize> {
     let copies = group.in_sync.iter().filter(|device| standings.is_up(device)).count();
-    (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
+    (copies >= group.seal_quorum(volume)).then_some(copies)
 }
 
 /// Returns the volumes that a storage node should attach and repair, among `volumes` and the volumes of the groups that

@@ -513,7 +513,7 @@ impl Observations {
 
     /// Returns the in-sync replicas that, according to recent client reports, keep rejecting the client's requests,
     /// and that the client can't eject.
-    pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
+    pub(crate) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.last_seen) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();
         if self.planted.is(Planted::LeftRefusing) {

@@ -282,7 +282,7 @@ impl Observations {
             let mut failures = self.paths.failures_of(origin);
             self.is_served(device, now) && !failures.any(|(.., failure)| failure.device == Some(**device))
         };
-        group.in_sync.iter().filter(is_reached).count() >= volume.quorums().seal(group.in_sync.len())
+        group.in_sync.iter().filter(is_reached).count() >= group.seal_quorum(volume)
     }
 
     /// Returns the nodes of the in-sync members that are up, other than `device`. Copies come from these nodes, and

@@ -17,7 +17,7 @@ impl Observations {
         let volume = &state.volumes()[&id.volume];
         let target = group.rebuilding.iter().find(|it| self.served_for(it, now).is_some())?;
         let sources = group.in_sync.iter().filter(|it| self.is_served(it, now));
-        if sources.count() < volume.quorums().seal(group.in_sync.len()) {
+        if sources.count() < group.seal_quorum(volume) {
             return None;
         }
         // The repair worker of a stalled copy is withdrawn for a while, and nothing reports meanwhile.

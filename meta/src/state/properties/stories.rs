@@ -103,7 +103,10 @@ pub(super) const STORIES: &[&[Step]] = stories! { |source|
         UpdateVolume { settings: replicas(2) }, FinishVerification, ConfirmQuorum,
     ]
     [Attach, EndWaits { waits: vec![timed_out(source)] }, NoteWriteChecks, AcceptLoss]
-    [Attach, NoteDevices { devices: vec![down(1), down(2)] }, AbandonReplicas { lost: uuids([1, 2]) }]
+    [
+        Attach, NoteDevices { devices: vec![down(1), down(2)] },
+        AbandonReplicas { lost: uuids([1, 2]), rejecting: Vec::new() },
+    ]
     // Backups.
     [QueueJob, SaveCheckpoint, NoteUsage, FinishJob, QueueSweep, CancelJob, ForgetStore]
     [

@@ -202,7 +202,7 @@ impl DiscoveredVolume {
     pub(super) fn configs(&self, state: &State, accept_loss: bool) -> Option<Vec<GroupConfig>> {
         let volume = self.record.as_ref()?;
         let config = |index| match self.complete_config(volume, index, state) {
-            None if accept_loss => self.with_loss(index, &state.recovery.reported),
+            None if accept_loss => self.with_loss(volume, index, state),
             complete => complete.cloned(),
         };
         indexes(volume).map(config).collect()
@@ -225,7 +225,7 @@ impl DiscoveredVolume {
         };
         let is_complete = match volume.allow_single_replica {
             true => config.in_sync.iter().chain(&config.rescue).all(shows),
-            false => counted >= volume.quorums().seal(config.in_sync.len()),
+            false => counted >= config.seal_quorum(volume.quorums()),
         };
         coverage::hit_if(showing > 0 && !is_complete, Mark::TooFewReplicasReported);
         // A member drops its replica only when a later configuration excludes it, so a dropped replica means that this
@@ -244,7 +244,8 @@ impl DiscoveredVolume {
 
     /// Builds a configuration that accepts data loss: the reported replicas become the in-sync set. A group without any
     /// replica starts empty.
-    fn with_loss(&self, index: GroupIndex, reported: &BTreeSet<DeviceId>) -> Option<GroupConfig> {
+    fn with_loss(&self, volume: &Volume, index: GroupIndex, state: &State) -> Option<GroupConfig> {
+        let reported = &state.recovery.reported;
         let own = self.groups.get(&index);
         let mut groups = own.into_iter().chain(self.groups.values());
         let (group, in_sync) = groups.find_map(|group| Some((group, group.surviving_devices(reported)?)))?;
@@ -252,11 +253,12 @@ impl DiscoveredVolume {
         Some(GroupConfig {
             epoch: old.epoch,
             stale: old.devices().filter(|device| !in_sync.contains(device)).collect(),
-            in_sync,
             origin: Provenance {
                 loss_accepted: true,
+                must_compare_all: state.must_compare_survivors(volume, &in_sync),
                 ..old.origin
             },
+            in_sync,
             ..GroupConfig::default()
         })
     }

@@ -329,7 +329,7 @@ impl State {
                 } else {
                     old.epoch
                 },
-                loss_accepted: old.origin.loss_accepted,
+                ..old.origin
             },
             rescue: if in_sync.len() < write_quorum.into() {
                 sorted(&old.rescue)

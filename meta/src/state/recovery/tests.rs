@@ -858,6 +858,24 @@ fn accepted_loss_does_not_promote_joining_replica_to_in_sync() {
 }
 
 #[test]
+fn accepted_loss_needs_all_survivors_at_the_next_attach_and_in_another_recovery() {
+    let mut old = cluster();
+    old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
+    old.configure(1, 2, &[1, 2, 3, 4], &[]).unwrap();
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2], &[&old.replica(V)]);
+    new.apply(finish(&[3, 4], &[V])).unwrap();
+    assert_eq!(new.0.groups[&GROUP].seal_quorum(&new.0.volumes[&V]), 2);
+
+    let mut again = recovered(&State::default(), 20);
+    again.hear(&[1], &[&new.replica(V)]);
+    assert_eq!(again.sight(), Coverage::Partial);
+    again.hear(&[2], &[&new.replica(V)]);
+    again.apply(finish(&[3, 4], &[])).unwrap();
+    assert_eq!(again.0.groups[&GROUP].seal_quorum(&again.0.volumes[&V]), 2);
+}
+
+#[test]
 fn recovery_of_a_volume_with_snapshots_needs_both_remaining_in_sync_replicas() {
     let mut old = cluster();
     old.configure(1, 1, &[1, 2], &[]).unwrap();

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_api::Code;
-use cairn_proto::ids::{DeviceId, DeviceUuid, GroupId, VolumeId};
+use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, GroupId, VolumeId};
 use cairn_proto::planted::Planted;
 
 use super::groups::next_config;
@@ -25,6 +25,9 @@ record! {
         pub volume: VolumeId,
         /// The devices that the operator declares lost. They must be powered off.
         pub lost: Vec<DeviceUuid>,
+        /// Those of `lost` that are up, but reject the comparison for which a group needs all its members (rule FD21).
+        /// They are given up only in such groups. The leader fills this in.
+        pub rejecting: Vec<DeviceId>,
     }
 }
 
@@ -36,7 +39,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&VolumeRef::Id(command.volume))?;
         let lost = BTreeSet::from_iter(command.lost.iter().copied());
-        let changed = self.groups_without(id, volume, &lost)?;
+        let changed = self.groups_without(id, volume, &lost, &command.rejecting)?;
         if changed.is_empty() {
             let text = format!(
                 "volume `{}` does not depend on these devices alone, so there is no loss to accept: name all its lost \
@@ -83,6 +86,24 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
+    /// Whether the next holder must compare all `survivors` of an accepted loss in a group of `volume` (rule FD21).
+    ///
+    /// A single survivor is compared anyway. A group that has all its replicas is exempt, because its holder may never
+    /// request the change that ends this state.
+    pub(in crate::state) fn must_compare_survivors(&self, volume: &Volume, survivors: &[DeviceId]) -> bool {
+        let replicas = volume.replicas.max(volume.desired_replicas());
+        (2..usize::from(replicas)).contains(&survivors.len()) && !self.planted.is(Planted::SurvivorNotAwaited)
+    }
+
+    /// Records that the last holder of volume `id` has compared the members of all its groups (rule FD21).
+    pub(in crate::state) fn note_survivors_compared(&mut self, id: VolumeId) {
+        let groups = self.groups_of(id).filter(|(_, group)| group.origin.must_compare_all);
+        for (index, mut group) in Vec::from_iter(groups.map(|(index, group)| (index, group.clone()))) {
+            (group.epoch, group.origin.must_compare_all) = (Epoch(group.epoch.0 + 1), false);
+            self.put_group(GroupId { volume: id, index }, group);
+        }
+    }
+
     /// Whether an operator has already given up one of the devices `lost`, for volume `id` or in a recovery. The
     /// request is then a retry after a lost response.
     fn has_given_up_any(&self, id: VolumeId, lost: &BTreeSet<DeviceUuid>) -> bool {
@@ -104,6 +125,7 @@ impl State {
         id: VolumeId,
         volume: &Volume,
         lost: &BTreeSet<DeviceUuid>,
+        rejecting: &[DeviceId],
     ) -> Result<Vec<(GroupId, Group)>, Refusal> {
         let (name, quorums) = (&volume.name, volume.quorums());
         let is_up = |id: &&DeviceId| {
@@ -112,9 +134,12 @@ impl State {
         };
         let mut changed = Vec::new();
         for (index, now) in self.groups_of(id) {
-            let (gone, left): (Vec<DeviceId>, Vec<DeviceId>) =
-                now.in_sync.iter().partition(|device| lost.contains(&device.uuid));
-            if let Some(device) = gone.iter().find(is_up) {
+            let is_gone = |id: &&DeviceId| match rejecting.contains(id) {
+                true => now.origin.must_compare_all,
+                false => lost.contains(&id.uuid),
+            };
+            let (gone, left): (Vec<DeviceId>, Vec<DeviceId>) = now.in_sync.iter().partition(is_gone);
+            if let Some(device) = gone.iter().find(|id| is_up(id) && !rejecting.contains(id)) {
                 let device = self.describe_device(device);
                 let text = format!(
                     "{device} can't be declared lost, because it is up, or was a few seconds ago: see `cairn device \
@@ -123,11 +148,11 @@ impl State {
                 return Err(Refusal::new(Code::HoldsReplicas, text));
             }
             // A holder can do without the lost members if it can attach, and needs at most one stand-in (rule 33).
-            let heals_itself = left.len() >= quorums.seal(now.in_sync.len()) && left.len() + 1 >= quorums.in_sync_min();
+            let heals_itself = left.len() >= now.seal_quorum(volume) && left.len() + 1 >= quorums.in_sync_min();
             if gone.is_empty() || heals_itself {
                 continue;
             }
-            // Survivors may lack each other's writes, and a holder would not wait for one that is down.
+            // Survivors may lack each other's writes, so the group would wait for one that is down (rule FD21).
             if let Some(device) = left.iter().find(|device| !is_up(device)) {
                 let device = self.describe_device(device);
                 let text = format!("{device} is down too: bring it back online, or declare it lost as well");
@@ -143,6 +168,7 @@ impl State {
             let mut next = next_config(self, now, volume, left, now.joining.clone());
             // A holder would wait for a rescue set, and its devices could not be removed.
             next.rescue.clear();
+            next.origin.must_compare_all = self.must_compare_survivors(volume, &next.in_sync);
             changed.push((GroupId { volume: id, index }, next));
         }
         Ok(changed)
@@ -151,10 +177,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::ids::{Epoch, GroupIndex};
+    use cairn_proto::ids::GroupIndex;
 
     use super::*;
-    use crate::state::command::{CreateVolume, DeviceNote, NoteDevices};
+    use crate::state::command::{CreateVolume, Detach, DeviceNote, NoteDevices};
     use crate::state::replicas::redundancy::tests::create_with;
     use crate::state::tests::{Fixture, attach, device};
 
@@ -168,6 +194,11 @@ mod tests {
         let mut fixture = Fixture::new(volume.settings.replicas);
         fixture.apply(volume).unwrap();
         fixture.apply(attach("v", 1, false)).unwrap();
+        go_down(&mut fixture, down);
+        fixture
+    }
+
+    fn go_down(fixture: &mut Fixture, down: &[u8]) {
         let note = |number: &u8| DeviceNote {
             id: device(*number),
             unresponsive: true,
@@ -176,13 +207,13 @@ mod tests {
         };
         let devices = down.iter().map(note).collect();
         fixture.apply(NoteDevices { devices }).unwrap();
-        fixture
     }
 
     fn abandon(lost: &[u8]) -> AbandonReplicas {
         AbandonReplicas {
             volume: GROUP.volume,
             lost: lost.iter().map(|number| device(*number).uuid).collect(),
+            rejecting: Vec::new(),
         }
     }
 
@@ -230,6 +261,70 @@ mod tests {
         ] {
             let result = cluster(create_with(replicas), down).apply(abandon(lost));
             assert_eq!(result.err().map(|it| it.code), refusal, "{replicas} {down:?} {lost:?}");
+        }
+    }
+
+    #[test]
+    fn all_survivors_are_needed_until_a_holder_has_changed_the_group() {
+        let mut fixture = cluster(create_with(5), &[1, 2, 3]);
+        let needed = |it: &Fixture| it.0.groups()[&GROUP].seal_quorum(&it.0.volumes()[&GROUP.volume]);
+        fixture.apply(abandon(&[1, 2, 3])).unwrap();
+        assert_eq!(needed(&fixture), 2);
+
+        fixture.apply(attach("v", 1, true)).unwrap();
+        assert_eq!(needed(&fixture), 2, "the holder may die before it has compared them");
+        let generation = fixture.0.volumes()[&GROUP.volume].generation;
+        fixture.configure(generation.get(), 2, &[4, 5], &[1]).unwrap();
+        assert_eq!(needed(&fixture), 1);
+    }
+
+    #[test]
+    fn survivor_that_fails_before_its_comparison_can_be_given_up_too() {
+        let mut volume = create_with(5);
+        volume.settings.allow_single_replica = true;
+        let mut fixture = cluster(volume, &[1, 2, 3]);
+        fixture.apply(abandon(&[1, 2, 3])).unwrap();
+        go_down(&mut fixture, &[4]);
+        fixture.apply(abandon(&[4])).unwrap();
+        let group = &fixture.0.groups()[&GROUP];
+        assert_eq!(
+            (&group.in_sync[..], group.origin.must_compare_all),
+            (&[device(5)][..], false)
+        );
+    }
+
+    #[test]
+    fn survivor_that_rejects_its_comparison_can_be_given_up_although_it_is_up() {
+        let mut fixture = cluster(create_with(5), &[1, 2, 3]);
+        fixture.apply(abandon(&[1, 2, 3])).unwrap();
+        assert_eq!(fixture.apply(abandon(&[4])).unwrap_err().code, Code::HoldsReplicas);
+        let rejecting = vec![device(4)];
+        fixture
+            .apply(AbandonReplicas {
+                rejecting,
+                ..abandon(&[4])
+            })
+            .unwrap();
+        assert_eq!(fixture.0.groups()[&GROUP].in_sync, [device(5)]);
+    }
+
+    #[test]
+    fn only_a_release_with_equal_replicas_ends_the_need_for_all_survivors() {
+        for replicas_equal in [false, true] {
+            let mut fixture = cluster(create_with(5), &[1, 2, 3]);
+            fixture.apply(abandon(&[1, 2, 3])).unwrap();
+            fixture.apply(attach("v", 1, true)).unwrap();
+            let volume = &fixture.0.volumes()[&GROUP.volume];
+            let release = Detach {
+                volume: VolumeRef::Id(GROUP.volume),
+                generation: volume.generation,
+                replicas_equal,
+                revision: volume.revision,
+                table_revision: None,
+                next_write: Default::default(),
+            };
+            fixture.apply(release).unwrap();
+            assert_eq!(fixture.0.groups()[&GROUP].origin.must_compare_all, !replicas_equal);
         }
     }
 

@@ -156,7 +156,9 @@ impl State {
             ));
         }
         self.check_sets(id, volume, now, &in_sync, &joining)?;
-        let group = next_config(self, now, volume, in_sync, joining);
+        let mut group = next_config(self, now, volume, in_sync, joining);
+        // A holder requests no change before it has compared `S(I)` members (rule FD21).
+        group.origin.must_compare_all = false;
         for (kind, device) in member_changes(now, &group) {
             let cause = change.cause.clone();
             moves.entry((kind, device, cause)).or_default().push(change.index);

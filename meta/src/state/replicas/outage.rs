@@ -86,9 +86,8 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
     }
 
     fn needed(&self, id: GroupId) -> usize {
-        let quorums = self.state.volumes[&id.volume].quorums();
-        quorums
-            .in_sync_min()
-            .max(quorums.seal(self.state.groups[&id].in_sync.len()))
+        let volume = &self.state.volumes[&id.volume];
+        let sealed = self.state.groups[&id].seal_quorum(volume);
+        volume.quorums().in_sync_min().max(sealed)
     }
 }

@@ -79,6 +79,7 @@ impl State {
             incarnation: self.incarnation,
             found: if is_recovered { Provenance::NOT_FOUND } else { Epoch(0) },
             loss_accepted: origins().any(|origin| origin.loss_accepted),
+            must_compare_all: false,
         }
     }
 

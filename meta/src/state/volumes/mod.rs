@@ -432,6 +432,9 @@ impl State {
             };
             let cause = (!command.replicas_equal).then_some(EventCause::ReplicasDiffer);
             self.log_event(Event::new(time_ms, details).of_volume(id, &name).with_cause(cause));
+            if self.volumes[&id].replicas_equal {
+                self.note_survivors_compared(id);
+            }
             self.advance_redundancy(time_ms, id);
             self.follow_holder(time_ms, id, false);
         }

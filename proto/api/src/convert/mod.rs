@@ -66,6 +66,7 @@ impl internal::GroupConfig {
             incarnation: config.origin.incarnation.0,
             found_epoch: config.origin.found.0,
             loss_accepted: config.origin.loss_accepted,
+            must_compare_all: config.origin.must_compare_all,
         }
     }
 
@@ -100,6 +101,7 @@ impl internal::GroupConfig {
                 incarnation: ClusterIncarnation(self.incarnation),
                 found: Epoch(self.found_epoch),
                 loss_accepted: self.loss_accepted,
+                must_compare_all: self.must_compare_all,
             },
         })
     }

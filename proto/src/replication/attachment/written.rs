@@ -49,7 +49,7 @@ mod tests {
         Provenance {
             incarnation: ClusterIncarnation(incarnation),
             found,
-            loss_accepted: false,
+            ..Provenance::default()
         }
     }
 

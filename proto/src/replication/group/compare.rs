@@ -98,7 +98,7 @@ impl Group {
             "only members that have joined are compared"
         );
         assert!(
-            participants.len() >= cx.settings.quorums.seal(self.in_sync.len()),
+            participants.len() >= self.seal_quorum(cx),
             "an acknowledged version may be on none of {participants:?}"
         );
         assert!(self.change.is_none(), "no change is under way when a comparison starts");
@@ -251,12 +251,8 @@ impl Group {
     /// Returns the minimum number of members that must take part in the replica comparison at attach, so that the
     /// absent ones can be ejected.
     pub(super) fn compared_min(&self, cx: &Context) -> usize {
-        let settings = &cx.settings;
-        let in_sync = self.in_sync.len();
-        settings
-            .quorums
-            .seal(in_sync)
-            .max(settings.quorums.in_sync_min().min(in_sync))
+        let remaining_min = cx.settings.quorums.in_sync_min().min(self.in_sync.len());
+        self.seal_quorum(cx).max(remaining_min)
     }
 
     /// Excludes a member from the next replica comparison, and logs that.
@@ -433,7 +429,7 @@ impl Group {
         };
         let is_lost = !states.iter().any(is_base) || (cx.has_bug(Planted::LostTooEarly) && has_damage);
         let having = states.iter().filter(|state| state.version == base).count();
-        let had_quorum = self.in_sync.len() - having < cx.settings.quorums.seal(self.in_sync.len());
+        let had_quorum = self.in_sync.len() - having < self.seal_quorum(cx);
         let is_undecided = !states.iter().any(is_base) && !had_quorum && self.may_be_unacknowledged(cx, layer, base);
         if is_undecided {
             self.add_undecided_damage(cx, Doubt { range, version: base });

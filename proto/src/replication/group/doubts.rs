@@ -337,7 +337,7 @@ impl Group {
     /// if no other is missing, and the rest suffices: they may also have blocks that were undone long ago.
     pub(super) fn members_to_compare(&self, cx: &Context, present: SlotMask) -> SlotMask {
         let witnesses = present.minus(self.reverted());
-        match present == self.in_sync && witnesses.len() >= cx.settings.quorums.seal(self.in_sync.len()) {
+        match present == self.in_sync && witnesses.len() >= self.seal_quorum(cx) {
             true => witnesses,
             false => present,
         }
@@ -351,7 +351,7 @@ impl Group {
     /// 3. a and c agree on the old value. b is ejected, and its resync undoes `v`.
     pub(super) fn awaited_for_lost_commits(&self, cx: &Context) -> SlotMask {
         let (present, reverted) = (self.present(), self.reverted());
-        let needed = cx.settings.quorums.seal(self.in_sync.len());
+        let needed = self.seal_quorum(cx);
         if present.len() < needed || present.minus(reverted).len() >= needed || cx.has_bug(Planted::LostCommitsTrusted)
         {
             return SlotMask::NONE;

@@ -391,7 +391,7 @@ impl Group {
         let responded = state.responded;
         let needed = match cx.has_bug(Planted::EarlyReadOfOne) {
             true => 1,
-            false => cx.settings.quorums.seal(self.in_sync.len()),
+            false => self.seal_quorum(cx),
         };
         let began_at = state.began_at;
         if responded.len() >= needed {

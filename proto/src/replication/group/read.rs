@@ -486,7 +486,7 @@ impl Group {
         let is_overestimated = |block: BlockRange| {
             let is_shown = |layer| cx.inherits(cx.head(), layer);
             let lacking = self.slots(|replica| replica.joined && !replica.holds_all(block, is_shown));
-            lacking.and(self.in_sync).len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
+            lacking.and(self.in_sync).len() >= self.seal_quorum(cx).max(2)
         };
         let is_blocked = |state: &ReadState| {
             // A list can go to any member that has one of its blocks.

@@ -145,12 +145,17 @@ impl Group {
             && self.in_sync.minus(self.present()).is_empty()
     }
 
+    /// Returns how many in-sync members together have every acknowledged write: `S(I)`.
+    pub(super) fn seal_quorum(&self, cx: &Context) -> usize {
+        self.config.origin.seal_quorum(cx.settings.quorums, self.in_sync.len())
+    }
+
     /// Re-evaluates the group's phase from the state of its members, and starts the comparison when possible.
     pub(crate) fn update_phase(&mut self, cx: &mut Context) {
         if matches!(self.phase, Phase::Sealing | Phase::Waiting) {
             let sealed = |slot: &Slot| cx.members[self.replicas[*slot].member].sealed;
             let sealed = self.in_sync.iter().filter(sealed).count();
-            let complete = sealed >= cx.settings.quorums.seal(self.in_sync.len());
+            let complete = sealed >= self.seal_quorum(cx);
             coverage::hit_if(sealed > 0 && !complete, Mark::TooFewSealed);
             self.phase = if complete { Phase::Waiting } else { Phase::Sealing };
             if complete {

@@ -52,7 +52,7 @@ impl Group {
     /// eject the missing replicas.
     pub(super) fn needed_to_continue(&self, cx: &Context) -> usize {
         match self.has_substitute(cx) {
-            true => cx.settings.quorums.seal(self.in_sync.len()),
+            true => self.seal_quorum(cx),
             false => self.compared_min(cx),
         }
     }

@@ -143,7 +143,7 @@ impl Group {
         let doubting = comparison.undecided.doubts.values().flatten().map(|(slot, ..)| *slot);
         let doubting: SlotMask = doubting.collect();
         let witnesses = participants.minus(doubting).minus(self.reverted());
-        let are_enough = witnesses.len() >= cx.settings.quorums.seal(self.in_sync.len());
+        let are_enough = witnesses.len() >= self.seal_quorum(cx);
         comparison.undecided.has_damaged()
             || !(doubting.is_empty() || are_enough || self.has_given_up_on_others(participants))
     }
@@ -195,7 +195,7 @@ impl Group {
             let lacking = doubting
                 .iter()
                 .filter(|slot| doubts(*slot).has_write_above(block, newest.version));
-            responded.len() - lacking.count() >= cx.settings.quorums.seal(self.in_sync.len())
+            responded.len() - lacking.count() >= self.seal_quorum(cx)
         })
     }
 
@@ -223,7 +223,7 @@ impl Group {
             && version > stable
             && (!is_own || self.io.writes.get(&version.seq().get()).is_some_and(is_open))
             && !cx.has_bug(Planted::UnacknowledgedDamageKept)
-            && cx.settings.quorums.seal(self.in_sync.len()) < self.in_sync.len()
+            && self.seal_quorum(cx) < self.in_sync.len()
             && self.reverted().is_empty()
             && (participants == self.in_sync || !self.has_given_up_on_others(participants))
     }
@@ -273,7 +273,7 @@ impl Group {
         range: BlockRange,
         mut responses: Vec<(Slot, ReadResponse)>,
     ) -> OldContent {
-        let needed = cx.settings.quorums.seal(self.in_sync.len());
+        let needed = self.seal_quorum(cx);
         for (i, block) in blocks_of(range).enumerate() {
             let states = || responses.iter().map(|(slot, response)| (*slot, response.blocks[i]));
             let newest = states().map(|(_, state)| state.version).max().unwrap_or_default();

@@ -142,7 +142,7 @@ impl Group {
         if !self.phase.is_serving() {
             let doubting = self.slots(|replica| replica.doubts.has_write_above(range, Version::ZERO));
             let sources = untouched.and(self.witnesses()).minus(doubting);
-            let is_enough = sources.len() >= cx.settings.quorums.seal(self.in_sync.len());
+            let is_enough = sources.len() >= self.seal_quorum(cx);
             return if is_enough { sources } else { SlotMask::NONE };
         }
         let others = self.io.writes.iter().filter(|(other, _)| **other != seq);

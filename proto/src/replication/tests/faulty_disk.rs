@@ -757,6 +757,35 @@ fn older_version_of_a_lost_block_is_not_read_from_a_former_member() {
     assert_eq!(world.history.check().is_err(), BUILT_IN);
 }
 
+#[test]
+fn survivor_of_an_accepted_loss_is_awaited_until_it_has_been_compared() {
+    for must_compare_all in [true, false] {
+        // a and b acknowledge a write that c misses. Then a is given up, and b is down.
+        let mut world = written(Planted::Nothing);
+        world.crash(C);
+        write(&mut world, 0, BLOCK, 1);
+        let newest = value(&world, B);
+        world.abandon(0);
+        [A, B].into_iter().for_each(|d| world.crash(d));
+        world.restart(C);
+        for config in &mut world.meta.configs {
+            config.in_sync.retain(|device| *device != world.devices[A].id);
+            config.epoch.0 += 1;
+            config.origin.must_compare_all = must_compare_all;
+        }
+        world.meta.quorums.allow_single_replica = true;
+        let h = attach(&mut world);
+        assert_eq!(read_ends(&mut world, h, BLOCK), !must_compare_all);
+        assert_eq!(world.history.check().is_ok(), must_compare_all);
+        if must_compare_all {
+            come_back(&mut world, h, B);
+            world.run_until("served", |world| world.is_idle(h) && is_served(world, h));
+            world.history.check().unwrap();
+            assert_eq!(value(&world, C), newest);
+        }
+    }
+}
+
 /// Returns a world in which a is the only member, and has the blocks 0 to 7.
 fn single_replica() -> World {
     single_replica_with(false)

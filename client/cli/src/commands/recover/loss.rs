@@ -44,13 +44,19 @@ pub(super) async fn accept(global: &Global, meta: &MetaClient, volume: &Volume, 
     let stakes = health.replica_waits.iter().map(|wait| &wait.at_stake);
     let stakes = Vec::from_iter(stakes.chain(health.late_writes.iter().map(|late| &late.at_stake)));
     let missing = BTreeSet::from_iter(in_sync_replicas(volume).filter(is_missing).map(|it| &it.device));
-    if stakes.is_empty() && health.groups_unavailable > 0 && !missing.is_empty() {
+    if stakes.is_empty() && health.groups_unavailable > 0 {
         let text = format!("volume `{name}` is unavailable, and no device was declared lost");
         let devices = Vec::from_iter(missing.iter().map(|device| format!("{device:.8}"))).join(", ");
-        let hint = format!(
-            "These devices are missing: {devices}. Bring them back online, or add `--lost DEVICE` for each that is \
-             permanently lost."
-        );
+        let hint = match missing.is_empty() {
+            true => format!(
+                "`cairn volume show {name}` lists the replicas that need a repair. If one of them is unreadable, add \
+                 `--lost DEVICE` for it."
+            ),
+            false => format!(
+                "These devices are missing: {devices}. Bring them back online, or add `--lost DEVICE` for each that is \
+                 permanently lost."
+            ),
+        };
         return Err(Failure::new(FailureKind::Refused, text).hint(hint));
     }
     if stakes.is_empty() {

@@ -376,6 +376,7 @@ impl State {
         // The confirmation of an earlier announcement says nothing about the present one.
         let is_confirmed = |change: &ReplicaChange| change.announced.is_some_and(|it| it <= command.revision);
         if let Some(change) = volume.replica_change.filter(is_confirmed) {
+            self.note_survivors_compared(id);
             // Damage since the verification may have left the only intact copy on a replica that would go (rule RC6).
             if command.is_damaged && self.needs_verification(id, change) {
                 self.request_verification(id, change);

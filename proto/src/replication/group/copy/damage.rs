@@ -185,7 +185,7 @@ impl Group {
         let others = self.in_sync.minus(SlotMask::one(slot));
         self.in_sync.contains(slot)
             && !self.replicas[slot].resync
-            && cx.settings.quorums.seal(self.in_sync.len()) == 1
+            && self.seal_quorum(cx) == 1
             && others.minus(self.abandoned_members(cx)).is_empty()
     }
 

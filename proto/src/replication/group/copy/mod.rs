@@ -392,7 +392,7 @@ impl Group {
     /// once their copies have finished.
     fn may_drain(&self, cx: &Context) -> bool {
         let there = self.in_sync.and(self.joined()).minus(self.abandoned_members(cx));
-        there.len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
+        there.len() >= self.seal_quorum(cx).max(2)
             && !self.drain_waits_for(cx, |replica| replica.behind || replica.compare.is_some())
     }
 

@@ -156,7 +156,8 @@ impl World {
         true
     }
 
-    fn swap(&mut self, node: u8, pause: Duration) {
+    /// Exchanges the disks of `node` and the next node, which both restart after `pause`.
+    pub(super) fn swap(&mut self, node: u8, pause: Duration) {
         let other = (node + 1) % self.options.nodes;
         if self.losses.holds(Process::Node(other)) {
             return;

@@ -57,7 +57,7 @@ impl Plan {
 }
 
 /// Returns the promise that the leader has broken by admitting the twin's `registration`, if any. `silence` is the time
-/// since this leader's last heartbeat from the original.
+/// since this leader's last heartbeat that has listed the original disk.
 pub(super) fn judge_admission(
     state: &State,
     registration: &RegisterNode,
@@ -210,5 +210,44 @@ impl World {
                 && addresses.iter().all(|address| problem.message.contains(*address))
         });
         (!is_reported).then(|| format!("the problems are {:?}", status.problems))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::planted::Planted;
+
+    use super::*;
+    use crate::sim::late_replica::tests::written_cluster_with;
+
+    #[test]
+    fn copy_of_a_disk_that_has_left_its_running_node_counts_as_moved() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster_with(3, Planted::Nothing, |options| {
+            options.rebuild_after = Duration::from_secs(600);
+            while let Plan { is_outdated: true, .. }
+            | Plan {
+                has_same_name: true, ..
+            } = Plan::of(options)
+            {
+                options.seed += 1;
+            }
+        })?;
+        // The disk goes to a host that stays off, and its former node runs on with another disk.
+        let receiver = world.victim();
+        let former = (receiver + world.options.nodes - 1) % world.options.nodes;
+        world.swap(former, Duration::from_secs(1));
+        world.losses.away.insert(receiver);
+        world.pass(Duration::from_secs(20))?;
+        assert!(world.slots[&Process::Node(former)].actor.is_some());
+        assert!(world.slots[&Process::Node(receiver)].actor.is_none());
+
+        world.start_twin()?;
+        assert!(world.slots.contains_key(&Process::Twin));
+        world.pass(Duration::from_secs(20))?;
+        assert!(!world.slots.contains_key(&Process::Twin), "the twin was not admitted");
+        Ok(())
     }
 }

@@ -24,7 +24,7 @@ use cairn_meta::state::command::{
 };
 use cairn_meta::state::model::{MovePurpose, State};
 use cairn_proto::ids::ClusterId;
-use cairn_proto::ids::NodeId;
+use cairn_proto::ids::DeviceUuid;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
@@ -110,9 +110,9 @@ pub struct MetaActor {
     setup_at: Time,
     /// Whether a recovery has replaced this server. It then rejects all requests.
     is_superseded: bool,
-    /// Time of each node's last heartbeat under the current leader. It is used to check that a cloned host (a twin)
-    /// can't take the device of a running node.
-    heartbeats: BTreeMap<NodeId, Time>,
+    /// Time of the last heartbeat that has listed each disk, under the current leader. It is used to check that a
+    /// cloned host (a twin) can't take the device of a running node.
+    heartbeats: BTreeMap<DeviceUuid, Time>,
     lies: Option<Lies>,
     sizes: Option<Sizes>,
 }

@@ -93,7 +93,9 @@ impl MetaActor {
             Request::Heartbeat(heartbeat) => {
                 let response = leader.handle_heartbeat(&cx, &access, &heartbeat.request, Vec::new())?;
                 let node = NodeId(heartbeat.request.node_id);
-                self.heartbeats.insert(node, cx.now);
+                let listed = heartbeat.request.devices.iter().filter_map(|it| it.id.as_ref());
+                let disks = listed.filter_map(|id| DeviceId::try_from(id).ok());
+                self.heartbeats.extend(disks.map(|id| (id.uuid, cx.now)));
                 for held in &heartbeat.held {
                     assert!(
                         !leader.observations().rules_out(node, held, cx.now),
@@ -167,12 +169,7 @@ impl MetaActor {
                     return Err(refusal);
                 }
                 if from == Process::Twin {
-                    let node = cx
-                        .state
-                        .devices()
-                        .get(&register.devices[0].id)
-                        .map(|device| device.node);
-                    let heartbeat = node.and_then(|node| self.heartbeats.get(&node));
+                    let heartbeat = self.heartbeats.get(&register.devices[0].id.uuid);
                     let silence = heartbeat.map(|at| cx.now.saturating_since(*at));
                     let broken = judge_admission(cx.state, register, silence);
                     if broken.is_some()

@@ -308,9 +308,13 @@ fn needed_change(
 /// That includes draining and full devices, because filling them is pointless, and an absent placeholder, which has no
 /// data worth waiting for.
 fn is_useless(state: &State, (id, group): (GroupId, &Group), standings: &AvailabilityMap, device: &DeviceId) -> bool {
+    standings.unable_to_rejoin.contains(&(id, *device)) || is_ruled_out(state, (id, group), standings, device)
+}
+
+/// Like [`is_useless`], but false for a device that has only failed to join so far, and may still succeed.
+fn is_ruled_out(state: &State, (id, group): (GroupId, &Group), standings: &AvailabilityMap, device: &DeviceId) -> bool {
     standings.is_lost(device)
         || standings.is_unreachable(id, device)
-        || standings.unable_to_rejoin.contains(&(id, *device))
         || is_full(state, standings, device)
         || (state.is_draining(device) && !standings.may_repair.contains(&(id, *device)))
         || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
@@ -553,7 +557,7 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 }
                 let target = group.moving.as_ref().map(|moving| moving.to);
                 let lost_target = target.filter(|it| {
-                    !is_move && is_useless(state, (id, group), standings, it) && is_only_target(volume, group, it)
+                    !is_move && is_ruled_out(state, (id, group), standings, it) && is_only_target(volume, group, it)
                 });
                 match found {
                     Some((lost, spare)) => {

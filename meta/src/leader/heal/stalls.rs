@@ -20,6 +20,10 @@ impl Observations {
         if sources.count() < group.seal_quorum(volume) {
             return None;
         }
+        // Each new attempt changes the holder's report, which looks like progress below.
+        if let Some(failing) = group.rebuilding.iter().find(|it| self.has_failure_streak(id, it, now)) {
+            return Some(*failing);
+        }
         // The repair worker of a stalled copy is withdrawn for a while, and nothing reports meanwhile.
         let is_paused = self.paused.get(&id.volume).is_some_and(|(until, _)| *until > now);
         if is_paused && !volume.is_held_for_guest() {

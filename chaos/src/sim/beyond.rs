@@ -199,6 +199,16 @@ mod tests {
 
     use super::*;
     use crate::sim::late_replica::tests::{written_cluster, written_cluster_with};
+    use crate::sim::options::Options;
+
+    /// Destroys the disks of `nodes` at the same moment, and restarts these nodes with empty ones.
+    fn replace_disks(world: &mut World, nodes: &[u8]) -> Result<(), Violation> {
+        for &node in nodes {
+            world.kill(Process::Node(node), true);
+            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
+        }
+        nodes.iter().try_for_each(|node| world.start(Process::Node(*node)))
+    }
 
     #[test]
     fn group_that_loses_a_disk_and_its_replacement_is_reported_and_keeps_its_writes() -> Result<(), Violation> {
@@ -207,13 +217,8 @@ mod tests {
         }
         let mut world = written_cluster(2, Planted::Nothing)?;
         let group = world.group_at(0, world.options.volumes[0].regions[0].0);
-        let destroy = |world: &mut World, node: u8| {
-            world.kill(Process::Node(node), true);
-            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
-            world.start(Process::Node(node))
-        };
         let [first, survivor] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
-        destroy(&mut world, first)?;
+        replace_disks(&mut world, &[first])?;
         let has_substitute = |world: &mut World| world.newest_groups().unwrap()[&group].in_sync.len() == 3;
         assert!(world.run_until(Duration::from_secs(120), has_substitute)?);
         assert!(world.beyond_help().is_empty(), "one lost disk excuses nothing");
@@ -221,7 +226,7 @@ mod tests {
         // The repair worker must not get to eject the first disk.
         world.kill(Process::Node(survivor), true);
         let mut members = world.in_sync_nodes(group).unwrap().into_iter();
-        destroy(&mut world, members.find(|node| *node != survivor).unwrap())?;
+        replace_disks(&mut world, &[members.find(|node| *node != survivor).unwrap()])?;
         world.start(Process::Node(survivor))?;
         world.pass(Duration::from_secs(120))?;
         assert_eq!(world.beyond_help().get(&group), Some(&vec![survivor]));
@@ -240,13 +245,7 @@ mod tests {
         let group = world.group_at(0, world.options.volumes[0].regions[0].0);
         let [survivor, destroyed @ ..]: [u8; 3] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
         let lost = destroyed.map(|node| world.setup.device(node).uuid).to_vec();
-        for node in destroyed {
-            world.kill(Process::Node(node), true);
-            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
-        }
-        destroyed
-            .iter()
-            .try_for_each(|node| world.start(Process::Node(*node)))?;
+        replace_disks(&mut world, &destroyed)?;
         world.pass(Duration::from_secs(120))?;
         assert_eq!(world.in_sync_nodes(group), Some(vec![survivor]));
 
@@ -276,13 +275,7 @@ mod tests {
         let group = world.group_at(0, world.options.volumes[0].regions[0].0);
         let [late, _, destroyed @ ..]: [u8; 5] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
         let lost = destroyed.map(|node| world.setup.device(node).uuid).to_vec();
-        for node in destroyed {
-            world.kill(Process::Node(node), true);
-            world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
-        }
-        destroyed
-            .iter()
-            .try_for_each(|node| world.start(Process::Node(*node)))?;
+        replace_disks(&mut world, &destroyed)?;
         world.pass(Duration::from_secs(120))?;
 
         let volume = group.volume;
@@ -323,5 +316,52 @@ mod tests {
         assert!(is_failed_survivor_awaited(Planted::Nothing)?);
         assert_eq!(is_failed_survivor_awaited(Planted::SurvivorNotAwaited)?, !BUILT_IN);
         Ok(())
+    }
+
+    /// Checks that `group` regains `replicas` members without an operator, and has all its data.
+    fn check_rebuilt(mut world: World, group: GroupId, replicas: usize) -> Result<(), Violation> {
+        world.pass(Duration::from_secs(400))?;
+        assert_eq!(world.newest_groups().unwrap()[&group].in_sync.len(), replicas);
+        assert_eq!(world.in_sync_nodes(group).unwrap().len(), replicas);
+        world.read_everything()?;
+        assert!(world.errors.is_empty(), "{:?}", world.errors);
+        let group_of = |_, block| world.group_at(0, block).index.0;
+        world.history.check(&group_of).map(drop)
+    }
+
+    #[test]
+    fn group_that_writes_to_all_replicas_survives_the_loss_of_a_stand_in() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        // With three nodes, both lost disks and the new one are in one failure domain.
+        for nodes in [3, 4] {
+            let adjust = |it: &mut Options| (it.nodes, it.volumes[0].write_quorum) = (nodes, 3);
+            let mut world = written_cluster_with(3, Planted::Nothing, adjust)?;
+            let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+            let [first, survivors @ ..]: [u8; 3] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
+            replace_disks(&mut world, &[first])?;
+            let has_stand_in = |world: &mut World| world.newest_groups().unwrap()[&group].in_sync.len() == 4;
+            assert!(world.run_until(Duration::from_secs(120), has_stand_in)?);
+            let mut stand_in = world.in_sync_nodes(group).unwrap();
+            stand_in.retain(|node| !survivors.contains(node));
+            replace_disks(&mut world, &stand_in)?;
+            world.pass(Duration::from_secs(3))?;
+            assert!(has_stand_in(&mut world), "the first disk was ejected in time");
+            check_rebuilt(world, group, 3)?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn group_of_four_replicas_survives_the_loss_of_two_at_once() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let mut world = written_cluster(4, Planted::Nothing)?;
+        let group = world.group_at(0, world.options.volumes[0].regions[0].0);
+        let members = world.in_sync_nodes(group).unwrap();
+        replace_disks(&mut world, &members[..2])?;
+        check_rebuilt(world, group, 4)
     }
 }

@@ -624,6 +624,15 @@ impl Group {
             .filter(|moving| !matches!(moving.purpose, MovePurpose::Safety | MovePurpose::Reinstatement))
     }
 
+    /// Returns whether the group has a move that must end before a lost member can be replaced. A move need not, if it
+    /// only waits for the ejection of a source that the write quorum can spare.
+    pub fn has_running_move(&self, volume: &Volume) -> bool {
+        let has_surplus = self.in_sync.len() > volume.quorums().in_sync_min();
+        self.moving
+            .as_ref()
+            .is_some_and(|it| !has_surplus || !self.in_sync.contains(&it.to))
+    }
+
     /// Returns how many in-sync members a new holder of `volume` must seal and compare: `S(I)`.
     pub fn seal_quorum(&self, volume: &Volume) -> usize {
         self.origin.seal_quorum(volume.quorums(), self.in_sync.len())

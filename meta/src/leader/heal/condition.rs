@@ -315,7 +315,7 @@ impl<'a> HealthEvaluator<'a> {
             let progress = progress.unwrap_or_default();
             let of_group = GroupId { volume: id, index };
             let kept = unejectable_lost_member(of_group, volume, group, &self.availability);
-            let is_kept = group.moving.is_none() && kept == Some(*device);
+            let is_kept = !group.has_running_move(volume) && kept == Some(*device);
             let lacks = self.observations.lacks(self.state, of_group, device);
             let is_filled = progress.connected && (lacks || !is_in_sync);
             let state = match self.availability.of(device) {

@@ -137,8 +137,12 @@ impl AvailabilityMap {
     /// Whether group `id` has no change in progress or pending. A former member that stays listed for the reads that
     /// wait for it does not count, because that can last indefinitely (rule FD17).
     pub(super) fn is_idle(&self, id: GroupId, group: &Group) -> bool {
+        group.moving.is_none() && self.has_nobody_to_fill(id, group)
+    }
+
+    fn has_nobody_to_fill(&self, id: GroupId, group: &Group) -> bool {
         let is_absent = |device: &DeviceId| is_former_member(group, device) && self.absent.contains(&(id, *device));
-        group.joining.is_empty() && group.moving.is_none() && group.stale.iter().all(is_absent)
+        group.joining.is_empty() && group.stale.iter().all(is_absent)
     }
 
     pub(super) fn is_unreachable(&self, id: GroupId, device: &DeviceId) -> bool {
@@ -234,7 +238,8 @@ fn needed_change(
     group: &Group,
     standings: &AvailabilityMap,
 ) -> Option<MembershipChange> {
-    if let Some(lost) = unejectable_lost_member(id, volume, group, standings).filter(|_| standings.is_idle(id, group)) {
+    let can_move = || !group.has_running_move(volume) && standings.has_nobody_to_fill(id, group);
+    if let Some(lost) = unejectable_lost_member(id, volume, group, standings).filter(|_| can_move()) {
         return Some(MembershipChange::Move(lost));
     }
     // During a move the group has one extra replica.
@@ -335,7 +340,8 @@ fn is_full(state: &State, standings: &AvailabilityMap, device: &DeviceId) -> boo
 
 /// Returns an in-sync member of the group whose device is lost but which the attached client cannot remove from the
 /// in-sync set, although the group has its full number of replicas. That happens in volumes whose write quorum is all
-/// replicas, where writes are then blocked until another device replaces the member.
+/// replicas, where writes are then blocked until another device replaces the member. It also happens in a larger group
+/// that has lost so many members at once that fewer than a write quorum would remain (rule 20).
 ///
 /// A replica that keeps rejecting the client's requests to compare its contents counts as lost if all other replicas
 /// are up.
@@ -346,8 +352,14 @@ pub(super) fn unejectable_lost_member(
     standings: &AvailabilityMap,
 ) -> Option<DeviceId> {
     let is_full = group.in_sync.len() >= usize::from(volume.replicas);
-    if !is_full || group.in_sync.len() > volume.quorums().in_sync_min() {
+    if !is_full {
         return None;
+    }
+    let needed = volume.quorums().in_sync_min();
+    if group.in_sync.len() > needed {
+        let mut lost = group.in_sync.iter().filter(|device| standings.is_lost(device));
+        let remaining = group.in_sync.len() - lost.clone().count();
+        return lost.next().copied().filter(|_| remaining < needed);
     }
     let refusing = || {
         let (refusing, others): (Vec<DeviceId>, _) = group.in_sync.iter().partition(|it| standings.refuses(id, it));
@@ -537,7 +549,9 @@ fn replacements(state: &State, view: &Observations, standings: &AvailabilityMap,
                 let others = group.joining.iter().chain(&group.stale).copied();
                 let is_gone = |it: &DeviceId| standings.is_lost(it) || standings.is_unreachable(id, it);
                 let is_next = |it: &DeviceId| *it != lost && is_gone(it) && group.moving.is_none() && !is_move;
-                let mut all = [lost].into_iter().chain(others.filter(is_next));
+                let is_lost_too = |it: &DeviceId| *it != lost && is_move && standings.is_lost(it);
+                let members = group.in_sync.iter().copied().filter(is_lost_too);
+                let mut all = [lost].into_iter().chain(others.filter(is_next)).chain(members);
                 let has_turn = |device: &DeviceId| queue.has_free_slot(device);
                 let with_spare = |lost: DeviceId| {
                     let vacancy = match stays_listed(&lost) {

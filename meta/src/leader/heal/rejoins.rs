@@ -34,7 +34,10 @@ struct Attempts {
 impl Attempts {
     /// Records whether the member is in the joining set `now`.
     fn follow(&mut self, is_joining: bool, now: Time) {
-        if self.joining_since.is_some_and(|it| now.saturating_since(it) >= STALL_BOUND) {
+        if self
+            .joining_since
+            .is_some_and(|it| now.saturating_since(it) >= STALL_BOUND)
+        {
             self.failing_since = None;
         }
         if is_joining {
@@ -125,7 +128,9 @@ impl Observations {
     /// Whether each attempt of `device` to join group `id` has failed quickly, for at least a minute.
     pub(super) fn has_failure_streak(&self, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let tried = self.rejoins.attempts.get(&(id, *device));
-        let since = tried.filter(|it| it.failures >= FAILURES_MIN).and_then(|it| it.failing_since);
+        let since = tried
+            .filter(|it| it.failures >= FAILURES_MIN)
+            .and_then(|it| it.failing_since);
         since.is_some_and(|it| now.saturating_since(it) >= STALL_BOUND)
     }
 

@@ -431,7 +431,17 @@ impl<'a> Vacancy<'a> {
             lost.is_some_and(|it| now.in_sync.contains(&it) || gives_way(&it)) || volume.desired_replicas() <= 2;
         let is_gone = |device: &Device| matches!(device.state, DeviceState::Replaced | DeviceState::Removed);
         let comes_back = |other: &DeviceId| without.has(other) || !state.devices.get(other).is_some_and(is_gone);
-        let counts = |other: &DeviceId| comes_back(other) && !(leaves && Some(*other) == lost);
+        // A move can leave a surplus member in the failure domain of another. If both are lost, they must not rule out
+        // the other devices there for each other.
+        let is_lost_too = |other: &DeviceId| {
+            let device = state.devices.get(other);
+            let is_peer = |lost: DeviceId| now.in_sync.contains(&lost) && shares_domain(state, volume, other, &[lost]);
+            now.in_sync.len() > usize::from(volume.desired_replicas())
+                && now.in_sync.contains(other)
+                && device.is_none_or(|it| it.unresponsive || it.state != DeviceState::Active)
+                && lost.is_some_and(is_peer)
+        };
+        let counts = |other: &DeviceId| comes_back(other) && !(leaves && Some(*other) == lost) && !is_lost_too(other);
         let others: Vec<DeviceId> = without.listed_devices().copied().filter(counts).collect();
         let sites = others.iter().filter_map(|other| Site::of(state, other));
         let mut taken: Vec<Site<'a>> = sites.map(|site| site.domain(rule.spread)).collect();

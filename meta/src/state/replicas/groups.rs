@@ -345,10 +345,24 @@ pub(super) fn next_config(
         let waits = joining.contains(&moving.to) || stale.contains(&moving.to);
         in_sync.contains(&moving.from) && (waits || state.must_source_leave(volume, &in_sync, moving.from, moving.to))
     };
+    // A second lost member in the target's failure domain may have returned. The holder must eject that one, and not
+    // just any surplus member.
+    let with_next_source = |moving: Move| {
+        let is_surplus = in_sync.len() > usize::from(volume.desired_replicas()) && in_sync.contains(&moving.to);
+        let is_source = |it: &&DeviceId| is_surplus && shares_domain(state, volume, it, &[moving.to]);
+        in_sync
+            .iter()
+            .find(is_source)
+            .map(|from| Move { from: *from, ..moving })
+    };
+    let moving = now
+        .moving
+        .clone()
+        .and_then(|it| if is_open(&it) { Some(it) } else { with_next_source(it) });
     Group {
         epoch: Epoch(now.epoch.0 + 1),
         origin: now.origin,
-        moving: now.moving.clone().filter(is_open),
+        moving,
         rebuilding,
         in_sync,
         joining,

@@ -210,7 +210,11 @@ impl State {
             MovePurpose::Reinstatement => placement::shares_domain(self, volume, &to, &[from]),
             _ => false,
         };
-        if (now.in_sync.len() < usize::from(volume.replicas) && !is_needed) || now.moving.is_some() {
+        let is_busy = match command.purpose {
+            MovePurpose::Safety => now.has_running_move(volume),
+            _ => now.moving.is_some(),
+        };
+        if (now.in_sync.len() < usize::from(volume.replicas) && !is_needed) || is_busy {
             return refuse("cannot move a replica while the group is degraded or another move is in progress");
         }
         // An ejected member returns in one step, because reads of lost blocks fail while it is not listed (rule FD7).

@@ -835,3 +835,27 @@ fn volume_that_was_never_attached_needs_no_room_to_be_drained() {
     let mut groups = story.fixture.0.groups().values();
     assert!(groups.any(|group| group.moving.as_ref().is_some_and(|it| it.from == device(1))));
 }
+
+#[test]
+fn lost_stand_in_is_replaced_in_its_own_failure_domain_and_must_leave_too() {
+    let mut volume = create("v", GIB);
+    volume.settings.write_quorum = 3;
+    let mut story = Story::of(volume);
+    put_on_one_host(&mut story, "h", [3, 4]);
+    put_on_one_host(&mut story, "h", [3, 5]);
+    story.attach(1, false);
+    let ends = |story: &Story| story.group().moving.map(|it| (it.from, it.to));
+    story.dies(3);
+    story.pass_with(None, 70);
+    assert_eq!(ends(&story), Some((device(3), device(4))));
+    story.configure(&[1, 2, 3], &[4]);
+    story.configure(&[1, 2, 3, 4], &[]);
+    story.dies(4);
+    story.pass_with(None, 70);
+    assert_eq!(ends(&story), Some((device(3), device(5))));
+
+    // Device 4 has returned, so the holder ejects only device 3.
+    story.configure(&[1, 2, 3, 4], &[5]);
+    story.configure(&[1, 2, 4, 5], &[]);
+    assert_eq!(ends(&story), Some((device(4), device(5))));
+}

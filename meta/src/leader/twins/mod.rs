@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use cairn_api::admin::Problem;
 use cairn_api::{Code, ProblemCode};
+use cairn_proto::ids::CommitSeq;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
@@ -56,6 +57,8 @@ struct Claim {
     title: String,
     /// The claiming process, as messages name it.
     description: String,
+    /// The last commit of the claimed device. 0 for other identities.
+    commit: CommitSeq,
     /// Whether the claimed device has fewer commits than it has reported before.
     is_behind: bool,
     /// Whether the claim is for a copy that is known to be outdated (rule W3).
@@ -85,6 +88,8 @@ struct Rival {
     incumbent_seen: Time,
     /// Number of times that the incumbent has reported between two claims.
     interleavings: u32,
+    /// The device's commit in the rival's last claim.
+    commit: CommitSeq,
     /// The message of the problem, while the rival is rejected.
     rejection: Option<String>,
 }
@@ -150,9 +155,21 @@ impl TwinTracker {
         lists(&self.unrecorded, claimant, is_elsewhere) && !lists(state.twins(), claimant, is_elsewhere)
     }
 
-    /// Returns the history of `claimant`, including the claim that it makes `now`.
-    fn history(&self, claimant: &Claimant, incumbent: &Incumbent, now: Time) -> Rival {
-        let earlier = self.rivals.get(claimant).filter(|it| it.is_current(now));
+    /// Whether another possible successor waits for the device of `claim`, and has more commits (rule W3).
+    fn has_newer_rival(&self, state: &State, claim: &Claim, now: Time) -> bool {
+        self.rivals.iter().any(|(other, rival)| {
+            let is_waiting = rival.is_current(now) && rival.interleavings == 0 && rival.rejection.is_none();
+            is_waiting
+                && rival.commit > claim.commit
+                && *other != claim.claimant
+                && identity_of(other) == identity_of(&claim.claimant)
+                && !self.is_known(state, other, true)
+        })
+    }
+
+    /// Returns the history of a claimant, including the `claim` that it makes `now`.
+    fn history(&self, claim: &Claim, incumbent: &Incumbent, now: Time) -> Rival {
+        let earlier = self.rivals.get(&claim.claimant).filter(|it| it.is_current(now));
         Rival {
             first_seen: earlier.map_or(now, |it| it.first_seen),
             last_seen: now,
@@ -161,6 +178,7 @@ impl TwinTracker {
                 let has_reported = incumbent.last_seen > it.incumbent_seen;
                 it.interleavings.saturating_add(has_reported.into())
             }),
+            commit: claim.commit,
             rejection: None,
         }
     }
@@ -251,7 +269,7 @@ impl Leader {
             return Verdict::Admit;
         }
 
-        let mut rival = self.term.twins.history(claimant, incumbent, cx.now);
+        let mut rival = self.term.twins.history(claim, incumbent, cx.now);
         let is_proven = rival.interleavings >= TWIN_PROOF_REPORTS && rival.has_persisted();
         if is_proven && claim.may_record {
             self.term.twins.record_proof(claimant, is_elsewhere);
@@ -265,7 +283,8 @@ impl Leader {
         let is_vacant = cx.now.saturating_since(incumbent.last_seen) >= Duration::from_millis(silence_ms);
         // An export or a mover has no data that could be outdated, so its twin may succeed it (rule W4).
         let has_data = !matches!(claimant.kind, IdentityKind::Export | IdentityKind::Mover);
-        if is_vacant && !is_stale && !(is_known && has_data) {
+        let is_outdone = self.term.twins.has_newer_rival(cx.state, claim, cx.now);
+        if is_vacant && !is_stale && !(is_known && has_data) && !is_outdone {
             return Verdict::Admit;
         }
 

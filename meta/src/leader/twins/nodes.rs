@@ -78,6 +78,7 @@ impl Registration<'_> {
             run: u128::from_le_bytes(self.command.run),
             title,
             description: self.sender.describe(description),
+            commit: Default::default(),
             is_behind: false,
             is_stale: false,
             may_record: true,
@@ -220,6 +221,7 @@ impl Leader {
         let has_failed = report.is_some_and(|it| it.failed) && self.is_served(id, cx.now);
         let is_superseded = cx.state.devices().get(&device.id).is_some_and(|it| !it.is_in_use());
         let is_elsewhere = claim.claimant.location != registered.location;
+        claim.commit = device.commit_seq;
         claim.is_behind = *id == device.id && device.commit_seq < commit_seq;
         claim.is_stale = is_elsewhere && (is_superseded || (claim.is_behind && !cx.state.may_move_behind(id.uuid)));
         claim.may_record = known.principal == registration.access.name;

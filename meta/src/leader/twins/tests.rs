@@ -255,6 +255,23 @@ fn outdated_or_duplicate_device_copy_is_admitted_only_after_operator_confirmatio
 }
 
 #[test]
+fn device_that_two_successors_wait_for_goes_to_the_one_with_more_commits() {
+    let moved = Process {
+        name: "new-host",
+        address: "10.0.0.8:7000",
+        instance_id: 3,
+        commit: COMMIT + 1,
+        ..RESTARTED
+    };
+    let mut rig = cluster();
+    rig.stop_node(1);
+    assert_eq!([RENAMED, moved].map(|it| it.claim(&mut rig)), [Some(Code::Busy); 2]);
+    rig.pass(6);
+    assert_eq!(RENAMED.claim(&mut rig), Some(Code::Busy));
+    assert_eq!(moved.claim(&mut rig), None);
+}
+
+#[test]
 fn outdated_device_copy_is_rejected_even_if_the_device_has_lost_writes_before() {
     let mut rig = cluster();
     rig.disk(1).commit_seq = COMMIT - 1;

@@ -46,6 +46,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT_BOUND: Duration = Duration::from_secs(300);
 /// If a new volume could not be placed for this long, the operator cancels all drains to make nodes available.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
+/// Time after which the operator brings back or replaces missing nodes, if a new volume is still refused.
+const ADD_NODES_AFTER: Duration = Duration::from_secs(120);
 /// Once the operator has waited this long for a step of the recovery, all full devices get free space again.
 const FREE_AFTER: Duration = Duration::from_secs(10);
 /// Time after which the operator repeats a growth that has not taken effect.
@@ -640,6 +642,11 @@ impl World {
             if waited > UNDRAIN_AFTER && self.volumes.len() < self.options.volumes.len() {
                 self.make_room()?;
             }
+            // A node may be lost after a volume was requested. The refusal then tells the operator to add one.
+            if waited > ADD_NODES_AFTER && self.volumes.len() < self.options.volumes.len() {
+                self.switch_nodes_on();
+                self.replace_lost_nodes();
+            }
             if waited > FREE_AFTER {
                 self.free_all();
             }
@@ -690,6 +697,8 @@ impl World {
     }
 }
 
+#[cfg(test)]
+mod creation_tests;
 #[cfg(test)]
 mod last_copy_tests;
 #[cfg(test)]

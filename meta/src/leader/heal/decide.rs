@@ -322,7 +322,7 @@ fn is_ruled_out(state: &State, (id, group): (GroupId, &Group), standings: &Avail
         || standings.is_unreachable(id, device)
         || is_full(state, standings, device)
         || (state.is_draining(device) && !standings.may_repair.contains(&(id, *device)))
-        || (state.may_be_newer(id, device) && !state.awaits_replica_report(device))
+        || state.is_barred_as_newer(id, device)
         || state.is_barred_by_late_writes(id, device)
         || (group.is_placeholder(device) && standings.of(device) == Availability::Down)
         || is_unadmitted_target(state, id, group, device)

@@ -352,7 +352,7 @@ pub(super) fn stays_listed(
 
 fn may_rejoin(state: &State, standings: &AvailabilityMap, id: GroupId, device: &DeviceId) -> bool {
     (!standings.is_lost(device) || may_return(state, standings, id, device))
-        && !state.may_be_newer(id, device)
+        && !state.is_barred_as_newer(id, device)
         && !state.is_barred_by_late_writes(id, device)
 }
 

@@ -300,6 +300,12 @@ impl State {
         is_recovered && (self.awaits_replica_report(device) || listed.is_some_and(|devices| devices.contains(device)))
     }
 
+    /// Returns whether the replica on `device` [may be newer](Self::may_be_newer) according to the device's own report,
+    /// so that it can't rejoin group `id` until an operator acts. A device that has yet to report usually can rejoin.
+    pub(crate) fn is_barred_as_newer(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.may_be_newer(id, device) && !self.awaits_replica_report(device)
+    }
+
     /// Returns whether `device` has a replica that may be newer than the data with which a metadata recovery put the
     /// volume back into service. Such a device is given no replacement replicas until the operator has decided what to
     /// do with that replica.

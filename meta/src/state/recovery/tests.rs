@@ -73,7 +73,7 @@ pub(crate) fn holding(client: u8, volume: &VolumeReport) -> NoteHolding {
 
 impl Fixture {
     /// What a member of the volume's groups holds now.
-    pub(super) fn replica(&self, volume: VolumeId) -> VolumeReport {
+    pub(crate) fn replica(&self, volume: VolumeId) -> VolumeReport {
         VolumeReport {
             volume,
             sealed: self.0.volumes[&volume].generation,

@@ -3,6 +3,7 @@
 use super::moving::{degraded_group_that_loses_its_quorum, put_on_one_host};
 use super::*;
 use crate::leader::retention::ViewBytes;
+use crate::state::recovery::tests::{finish, recovered};
 
 const FIRST: GroupId = GroupId {
     volume: VolumeId(1),
@@ -158,6 +159,26 @@ fn absent_member_of_a_damaged_volume_stays_listed_until_it_is_compared() {
     story.configure(&left, &[]);
     story.pass_with(None, 5);
     assert_eq!((story.group().moving, story.group().stale), (None, vec![]));
+}
+
+#[test]
+fn former_member_that_returns_after_a_recovery_stays_listed_before_it_has_reported_its_replicas() {
+    let mut story = with_one_absent();
+    let replica = story.fixture.replica(VolumeId(1));
+    story.fixture = recovered(&story.fixture.0, 10);
+    story.fixture.hear(&[1, 2, 4, 5], &[&replica]);
+    story.fixture.apply(finish(&[3], &[])).unwrap();
+    let registration = node("n3", [""; 3], vec![registration(device(3))]);
+    story.fixture.apply(registration).unwrap();
+    story.view.reset(story.now);
+    story.alive.push(3);
+    damage(&mut story, true);
+    let epoch = story.group().epoch;
+    story.pass_with(None, 10);
+    story.fixture.hear(&[3], &[]);
+    story.pass_with(None, 5);
+    assert_eq!(story.group().moving.map(|it| it.to), Some(device(3)));
+    assert_eq!(story.group().epoch.0, epoch.0 + 1, "no configuration lacks it");
 }
 
 #[test]

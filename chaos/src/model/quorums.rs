@@ -241,6 +241,7 @@ impl World {
             17 => self.receive_confirmation(rng),
             18 if rng.chance(1, 4) => self.abandon(rng),
             18 => self.recover(),
+            _ if self.origin.must_compare_all && rng.chance(1, 2) => self.keep_members(),
             _ => self.change_members(rng),
         }
         self.check()
@@ -442,6 +443,16 @@ impl World {
             self.story
                 .push(format!("meta accepts the confirmation of revision {revision}"));
             self.confirm();
+        }
+    }
+
+    /// The last holder proposes the same members, which tells meta that it has compared them (rule FD21).
+    fn keep_members(&mut self) {
+        let generation = self.holders.len() - 1;
+        let holder = self.holders[generation];
+        if holder.is_attached && holder.complete == self.in_sync {
+            self.story.push(format!("h{generation} keeps the members"));
+            self.origin.must_compare_all = false;
         }
     }
 

@@ -202,7 +202,7 @@ impl DiscoveredVolume {
     pub(super) fn configs(&self, state: &State, accept_loss: bool) -> Option<Vec<GroupConfig>> {
         let volume = self.record.as_ref()?;
         let config = |index| match self.complete_config(volume, index, state) {
-            None if accept_loss => self.with_loss(volume, index, state),
+            None if accept_loss => self.with_loss(index, state),
             complete => complete.cloned(),
         };
         indexes(volume).map(config).collect()
@@ -244,18 +244,19 @@ impl DiscoveredVolume {
 
     /// Builds a configuration that accepts data loss: the reported replicas become the in-sync set. A group without any
     /// replica starts empty.
-    fn with_loss(&self, volume: &Volume, index: GroupIndex, state: &State) -> Option<GroupConfig> {
+    fn with_loss(&self, index: GroupIndex, state: &State) -> Option<GroupConfig> {
         let reported = &state.recovery.reported;
         let own = self.groups.get(&index);
         let mut groups = own.into_iter().chain(self.groups.values());
         let (group, in_sync) = groups.find_map(|group| Some((group, group.surviving_devices(reported)?)))?;
         let old = &own.unwrap_or(group).config;
+        let has_data = own.is_some_and(|own| in_sync.iter().any(|it| own.copies.contains_key(it)));
         Some(GroupConfig {
             epoch: old.epoch,
             stale: old.devices().filter(|device| !in_sync.contains(device)).collect(),
             origin: Provenance {
                 loss_accepted: true,
-                must_compare_all: state.must_compare_survivors(volume, &in_sync),
+                must_compare_all: has_data && state.must_compare_survivors(&in_sync),
                 ..old.origin
             },
             in_sync,

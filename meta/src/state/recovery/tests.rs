@@ -876,6 +876,18 @@ fn accepted_loss_needs_all_survivors_at_the_next_attach_and_in_another_recovery(
 }
 
 #[test]
+fn accepted_loss_needs_all_survivors_even_if_they_are_as_many_as_the_volume_has_replicas() {
+    let mut old = cluster();
+    old.apply(node("n5", [""; 3], vec![registration(device(5))])).unwrap();
+    old.configure(1, 1, &[1, 2, 3], &[4, 5]).unwrap();
+    old.configure(1, 2, &[1, 2, 3, 4, 5], &[]).unwrap();
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&old.replica(V)]);
+    new.apply(finish(&[4, 5], &[V])).unwrap();
+    assert_eq!(new.0.groups[&GROUP].seal_quorum(&new.0.volumes[&V]), 3);
+}
+
+#[test]
 fn recovery_of_a_volume_with_snapshots_needs_both_remaining_in_sync_replicas() {
     let mut old = cluster();
     old.configure(1, 1, &[1, 2], &[]).unwrap();

@@ -86,13 +86,10 @@ impl State {
         Ok(self.outcome_of(id))
     }
 
-    /// Whether the next holder must compare all `survivors` of an accepted loss in a group of `volume` (rule FD21).
-    ///
-    /// A single survivor is compared anyway. A group that has all its replicas is exempt, because its holder may never
-    /// request the change that ends this state.
-    pub(in crate::state) fn must_compare_survivors(&self, volume: &Volume, survivors: &[DeviceId]) -> bool {
-        let replicas = volume.replicas.max(volume.desired_replicas());
-        (2..usize::from(replicas)).contains(&survivors.len()) && !self.planted.is(Planted::SurvivorNotAwaited)
+    /// Whether the next holder must compare all `survivors` of an accepted loss in a group (rule FD21). A single
+    /// survivor is compared anyway.
+    pub(in crate::state) fn must_compare_survivors(&self, survivors: &[DeviceId]) -> bool {
+        survivors.len() > 1 && !self.planted.is(Planted::SurvivorNotAwaited)
     }
 
     /// Records that the last holder of volume `id` has compared the members of all its groups (rule FD21).
@@ -168,7 +165,7 @@ impl State {
             let mut next = next_config(self, now, volume, left, now.joining.clone());
             // A holder would wait for a rescue set, and its devices could not be removed.
             next.rescue.clear();
-            next.origin.must_compare_all = self.must_compare_survivors(volume, &next.in_sync);
+            next.origin.must_compare_all = self.must_compare_survivors(&next.in_sync);
             changed.push((GroupId { volume: id, index }, next));
         }
         Ok(changed)

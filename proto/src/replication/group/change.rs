@@ -106,7 +106,13 @@ impl Group {
                 Some(in_sync) => Some((in_sync, self.joining)),
                 None => self.desired_with_substitute(cx),
             },
-            Phase::Serving => self.desired_while_serving(cx),
+            Phase::Serving => self.desired_while_serving(cx).or_else(|| {
+                // Any change tells meta that the survivors of an accepted loss were compared, even one that keeps the
+                // members (rule FD21).
+                let is_compared = self.config.origin.must_compare_all
+                    && self.in_sync.iter().all(|slot| self.replicas[slot].is_complete());
+                is_compared.then_some((self.in_sync, self.joining))
+            }),
             _ => None,
         }
     }
@@ -272,7 +278,7 @@ impl Group {
         match outcome {
             ChangeOutcome::Committed(config) => {
                 // Unchanged members mean that meta has deferred an admission until the devices confirm it (rule T3), so
-                // back off.
+                // back off. The short pause does no harm after a proposal of the same members (rule FD21).
                 if (&config.in_sync, &config.joining) == (&self.config.in_sync, &self.config.joining) {
                     self.change_paused = cx.now + cx.limits.meta_retry_max / 2;
                 }

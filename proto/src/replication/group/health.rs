@@ -50,6 +50,7 @@ impl Group {
             || self.flatten.is_busy()
             || self.has_surplus(cx)
             || self.config.moving.is_some()
+            || self.config.origin.must_compare_all
             || !self.joining.is_empty()
             || !self.ignored.is_empty()
             || writers.iter().any(lagging)

@@ -786,6 +786,20 @@ fn survivor_of_an_accepted_loss_is_awaited_until_it_has_been_compared() {
     }
 }
 
+#[test]
+fn holder_that_has_compared_all_survivors_tells_meta_although_it_needs_no_other_members() {
+    let mut world = written(Planted::Nothing);
+    world.abandon(0);
+    let members = world.meta.configs[0].in_sync.clone();
+    for config in &mut world.meta.configs {
+        config.epoch.0 += 1;
+        config.origin.must_compare_all = true;
+    }
+    attach(&mut world);
+    world.run_until("meta is told", |world| !world.meta.configs[0].origin.must_compare_all);
+    assert_eq!(world.meta.configs[0].in_sync, members);
+}
+
 /// Returns a world in which a is the only member, and has the blocks 0 to 7.
 fn single_replica() -> World {
     single_replica_with(false)

@@ -69,7 +69,8 @@ pub(super) fn check(
     if totals.one_left > 0 {
         let volumes = describe_volumes(cluster, unhealthy, GroupCondition::has_one_left, "down to one replica");
         let cure = match are_missing_replicas_up(cluster, unhealthy) {
-            true => "The other replicas' devices are up: `cairn explain heal` shows what their repair waits for",
+            // A holder ejects a dead device seconds before the leader misses it, so this does not say that it is up.
+            true => "`cairn explain heal` shows what the repair of the other replicas waits for",
             false => "Bring the nodes and devices that are down back online",
         };
         let message = format!("{volumes}. One more failure may cause data loss. {cure}");

@@ -166,6 +166,10 @@ fn status_promises_a_rebuild_only_with_a_spare_and_enough_replicas() {
 fn one_replica_left_advises_bringing_devices_back_only_if_one_is_down() {
     let advises_it = |rig: &mut Rig| {
         let reported = problems(rig, ProblemCode::OneReplicaLeft);
+        assert!(
+            !reported[0].message.contains("are up"),
+            "a device may have died unnoticed"
+        );
         reported[0].message.contains("back online")
     };
     let mut rig = Rig::new(2);

@@ -190,24 +190,44 @@ impl World {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::time::Duration;
 
     use cairn_api::ProblemCode;
-    use cairn_meta::state::command::AbandonReplicas;
+    use cairn_meta::leader::replica_waits;
+    use cairn_proto::ids::{DeviceUuid, VolumeId};
     use cairn_proto::planted::{BUILT_IN, Planted};
 
     use super::*;
+    use crate::sim::actors::Actor;
     use crate::sim::late_replica::tests::{written_cluster, written_cluster_with};
     use crate::sim::options::Options;
 
     /// Destroys the disks of `nodes` at the same moment, and restarts these nodes with empty ones.
-    fn replace_disks(world: &mut World, nodes: &[u8]) -> Result<(), Violation> {
+    pub(in crate::sim) fn replace_disks(world: &mut World, nodes: &[u8]) -> Result<(), Violation> {
         for &node in nodes {
             world.kill(Process::Node(node), true);
             world.setup.renew(node, true, &mut world.disks[usize::from(node)]);
         }
         nodes.iter().try_for_each(|node| world.start(Process::Node(*node)))
+    }
+
+    /// Does what `cairn volume adopt --accept-loss --lost` does, in a cluster with one metadata server.
+    pub(in crate::sim) fn declare_lost(
+        world: &mut World,
+        volume: VolumeId,
+        lost: Vec<DeviceUuid>,
+    ) -> Result<(), Violation> {
+        let (now, slot) = (world.now(), &world.slots[&Process::Meta(0)]);
+        let Some(Actor::Meta(meta)) = &slot.actor else {
+            panic!("the metadata server is down");
+        };
+        let command = meta.with_view(slot.clock.local(now), slot.clock.unix_ms(now), |cluster| {
+            replica_waits::abandon_replicas(cluster, volume, lost)
+        });
+        world.try_command(command.expect("the leader accepts the request").into())?;
+        world.collect_network();
+        Ok(())
     }
 
     #[test]
@@ -249,23 +269,8 @@ mod tests {
         world.pass(Duration::from_secs(120))?;
         assert_eq!(world.in_sync_nodes(group), Some(vec![survivor]));
 
-        let volume = group.volume;
-        let rejecting = Vec::new();
-        world.try_command(
-            AbandonReplicas {
-                volume,
-                lost,
-                rejecting,
-            }
-            .into(),
-        )?;
-        world.collect_network();
-        world.pass(Duration::from_secs(180))?;
-        assert_eq!(world.in_sync_nodes(group).unwrap().len(), 3);
-        world.read_everything()?;
-        assert!(world.errors.is_empty(), "{:?}", world.errors);
-        let group_of = |_, block| world.group_at(0, block).index.0;
-        world.history.check(&group_of).map(drop)
+        declare_lost(&mut world, group.volume, lost)?;
+        check_rebuilt(world, group, 3)
     }
 
     /// Abandons three of five replicas, and stops a survivor before a holder has compared it. Returns whether it is
@@ -278,18 +283,8 @@ mod tests {
         replace_disks(&mut world, &destroyed)?;
         world.pass(Duration::from_secs(120))?;
 
-        let volume = group.volume;
         world.kill(Process::Node(late), true);
-        let rejecting = Vec::new();
-        world.try_command(
-            AbandonReplicas {
-                volume,
-                lost,
-                rejecting,
-            }
-            .into(),
-        )?;
-        world.collect_network();
+        declare_lost(&mut world, group.volume, lost)?;
         world.pass(Duration::from_secs(300))?;
         let members = world.in_sync_nodes(group).unwrap();
         if !members.contains(&late) {
@@ -299,13 +294,7 @@ mod tests {
         assert!(world.leader_status().unwrap().1.groups_unavailable > 0);
 
         world.start(Process::Node(late))?;
-        world.pass(Duration::from_secs(300))?;
-        assert_eq!(world.in_sync_nodes(group).unwrap().len(), 5);
-        assert!(!world.newest_groups().unwrap()[&group].origin.must_compare_all);
-        world.read_everything()?;
-        assert!(world.errors.is_empty(), "{:?}", world.errors);
-        let group_of = |_, block| world.group_at(0, block).index.0;
-        world.history.check(&group_of).map(|_| true)
+        check_rebuilt(world, group, 5).map(|()| true)
     }
 
     #[test]
@@ -319,10 +308,11 @@ mod tests {
     }
 
     /// Checks that `group` regains `replicas` members without an operator, and has all its data.
-    fn check_rebuilt(mut world: World, group: GroupId, replicas: usize) -> Result<(), Violation> {
+    pub(in crate::sim) fn check_rebuilt(mut world: World, group: GroupId, replicas: usize) -> Result<(), Violation> {
         world.pass(Duration::from_secs(400))?;
         assert_eq!(world.newest_groups().unwrap()[&group].in_sync.len(), replicas);
         assert_eq!(world.in_sync_nodes(group).unwrap().len(), replicas);
+        assert!(!world.newest_groups().unwrap()[&group].origin.must_compare_all);
         world.read_everything()?;
         assert!(world.errors.is_empty(), "{:?}", world.errors);
         let group_of = |_, block| world.group_at(0, block).index.0;

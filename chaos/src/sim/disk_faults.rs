@@ -501,6 +501,9 @@ impl World {
 }
 
 #[cfg(test)]
+mod survivor_tests;
+
+#[cfg(test)]
 mod tests {
     use cairn_proto::ids::ChunkIndex;
     use cairn_proto::units::BlockRange;
@@ -630,7 +633,7 @@ mod tests {
     }
 
     /// Restarts `node` with a damaged index of the volume's first block.
-    fn damage_index(world: &mut World, node: u8) -> Result<(), Violation> {
+    pub(super) fn damage_index(world: &mut World, node: u8) -> Result<(), Violation> {
         world.kill(Process::Node(node), true);
         let group = world.group_at(0, 0);
         let first_block = BlockRange::new(ChunkIndex(0), 0, 1).unwrap();

@@ -2,7 +2,7 @@
 
 use cairn_api::admin::{Health, Problem, RebuildOutlook, VolumeHealth};
 use cairn_api::{Code, ProblemCode};
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 
 use crate::convert;
 use crate::health::devices::is_full;
@@ -11,6 +11,7 @@ use crate::health::{NAMES_MAX, rebuild_estimate};
 use crate::leader::guest_errors;
 use crate::leader::heal::HealSettings;
 use crate::leader::heal::condition::{GroupCondition, HealthEvaluator, RepairState, Totals, VolumeCondition};
+use crate::leader::heal::survivors::Rejection;
 use crate::leader::{ClusterView, late_writes, replica_waits, waits};
 use crate::limits::{COMMAND_SILENCE_MS, UNHEALTHY_MAX};
 use crate::state::access::{Access, Rpc};
@@ -59,8 +60,7 @@ pub(super) fn check(
     let that = |filter: fn(&&VolumeCondition) -> bool| names(cluster, unhealthy.iter().filter(filter));
     if totals.below_quorum > 0 {
         let volumes = describe_volumes(cluster, unhealthy, |group| group.below_quorum, "unavailable");
-        let cure = "I/O is blocked until enough replicas are available. Bring the nodes and devices that are down back \
-                    online. If they are permanently lost, see `cairn volume adopt --help`";
+        let cure = unavailable_remedy(cluster, unhealthy);
         report(
             Problem::new(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"))
                 .with_extent(totals.below_quorum),
@@ -130,8 +130,44 @@ pub(super) fn check(
     }
 }
 
+/// Describes what will make the unavailable ones among the `unhealthy` volumes available.
+fn unavailable_remedy(cluster: &ClusterView<'_>, unhealthy: &[VolumeCondition]) -> String {
+    const BRING_BACK: &str = "Bring the nodes and devices that are down back online. If they are permanently lost, see \
+                              `cairn volume adopt --help`";
+    let (state, observations) = (cluster.state, cluster.leader.observations());
+    let is_shown = |id: &GroupId| unhealthy.iter().any(|it| it.volume == id.volume);
+    let Some((id, device, why)) = observations.rejecting_survivors().find(|(id, ..)| is_shown(id)) else {
+        return format!("I/O is blocked until enough replicas are available. {BRING_BACK}");
+    };
+    let (name, survivor) = (
+        state.volumes()[&id.volume].display_name(),
+        state.describe_device(&device),
+    );
+    let cure = match why {
+        Rejection::Full => format!("{survivor} is too full for that: free up space on it"),
+        Rejection::Unreadable => format!(
+            "{survivor} rejects that. If its disk is unreadable, give it up too: run {} with `--lost {:.8}`",
+            state.accept_loss_command(id.volume),
+            device.uuid.to_string()
+        ),
+    };
+    let has_member_down = |volume: &VolumeCondition| {
+        let is_unavailable = |index| volume.groups.iter().any(|it| it.index == index && it.below_quorum);
+        let groups = state
+            .groups_of(volume.volume)
+            .filter(|(index, _)| is_unavailable(*index));
+        let mut members = groups.flat_map(|(_, group)| &group.in_sync);
+        members.any(|it| !observations.is_served(it, cluster.now))
+    };
+    let rest = match unhealthy.iter().any(has_member_down) {
+        true => format!(". {BRING_BACK}"),
+        false => String::new(),
+    };
+    format!("I/O of `{name}` is blocked until all survivors of its accepted loss have the same data, and {cure}{rest}")
+}
+
 /// Whether some of `volumes` have a group with one replica left, and all missing replicas of these groups are on
-/// devices that are up. Such a replica may be catching up, or have a damaged index.
+/// devices that appear to be up. Such a replica may be catching up, or have a damaged index.
 fn are_missing_replicas_up(cluster: &ClusterView<'_>, volumes: &[VolumeCondition]) -> bool {
     let repairs = volumes.iter().flat_map(|volume| {
         let has_one_left = |index| volume.groups.iter().any(|it| it.index == index && it.has_one_left());

@@ -227,12 +227,13 @@ pub fn abandon_replicas(
 ) -> Result<AbandonReplicas, Refusal> {
     let (state, observations) = (cluster.state, cluster.leader.observations());
     let is_up = |device: &DeviceId| is_active(state, device) && observations.served_for(device, cluster.now).is_some();
-    let is_blocking = |(id, device): &(GroupId, DeviceId)| {
-        let group = state.groups().get(id).filter(|_| id.volume == volume);
-        lost.contains(&device.uuid) && group.is_some_and(|it| it.origin.must_compare_all)
-    };
-    let refusing = observations.refusing(cluster.now).into_iter().filter(is_blocking);
-    let rejecting = Vec::from_iter(BTreeSet::from_iter(refusing.map(|(_, device)| device)));
+    let survivors = observations
+        .rejecting_survivors()
+        .filter(|(id, ..)| id.volume == volume);
+    let named = survivors
+        .map(|(_, device, _)| device)
+        .filter(|it| lost.contains(&it.uuid) && is_up(it));
+    let rejecting = Vec::from_iter(BTreeSet::from_iter(named));
     let mut members = state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
     if let Some(device) = members.find(|it| lost.contains(&it.uuid) && is_up(it) && !rejecting.contains(it)) {
         let text = format!(

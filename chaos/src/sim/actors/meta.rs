@@ -202,6 +202,17 @@ impl MetaActor {
         )
     }
 
+    /// Returns the result of `request` on the cluster as this server sees it now.
+    #[cfg(test)]
+    pub fn with_view<T>(
+        &self,
+        now: Time,
+        unix_ms: u64,
+        request: impl FnOnce(&cairn_meta::leader::ClusterView<'_>) -> T,
+    ) -> T {
+        request(&self.leader.view(&Context::of(&self.node, now, unix_ms)))
+    }
+
     /// Returns the commands that `cairn volume adopt --accept-loss` would propose now, one for each volume with a loss
     /// to accept. They discard the replicas that are kept for an operator's inspection only if `with_replicas` is set.
     pub fn acceptable_losses(&self, now: Time, unix_ms: u64, with_replicas: bool) -> Vec<AcceptLoss> {

@@ -20,6 +20,7 @@ mod servers;
 mod services;
 mod slow_volumes;
 mod space;
+mod survivors;
 mod targets;
 mod volumes;
 

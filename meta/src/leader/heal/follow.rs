@@ -65,6 +65,7 @@ impl Observations {
         }
         self.follow_devices(&old, state);
         self.follow_late(state, now);
+        self.follow_rejecting_survivors(state, now);
         if state.self_checks_enabled() {
             self.check_marks(state);
             for (id, known) in &self.attachments {

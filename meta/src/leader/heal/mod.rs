@@ -21,6 +21,7 @@ pub(crate) mod paths;
 mod rejoins;
 pub(crate) mod replica_waits;
 mod stalls;
+pub(crate) mod survivors;
 #[cfg(test)]
 mod tests;
 mod verifications;

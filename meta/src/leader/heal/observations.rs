@@ -202,6 +202,8 @@ pub struct Observations {
     /// Volumes whose latest report shows an in-sync replica that keeps rejecting the attached client's requests, and
     /// that the client can't eject. A subset of `with_trouble`.
     with_refusal: BTreeSet<VolumeId>,
+    /// The survivors of an accepted loss that have rejected their comparison, and when that was last reported.
+    pub(super) rejecting_survivors: BTreeMap<(GroupId, DeviceId), (super::survivors::Rejection, Time)>,
     /// The groups that wait for a device which may have the only good copy of some data.
     pub(super) waits: BTreeMap<GroupId, super::replica_waits::ReportedWait>,
     pub(super) sums: BTreeMap<Client, ClientDigest>,
@@ -398,6 +400,9 @@ impl Observations {
             || report.groups.values().any(GroupReport::is_comparing);
         self.with_trouble.extend(has_trouble.then_some(volume));
         self.with_refusal.extend(refuses.then_some(volume));
+        if refuses || !self.rejecting_survivors.is_empty() {
+            self.note_rejecting_survivors(volume, &report, state, now);
+        }
         let moved = match &before {
             Some(before) if before.report.groups == report.groups => before.progress_at,
             _ => now,
@@ -512,13 +517,14 @@ impl Observations {
     }
 
     /// Returns the in-sync replicas that, according to recent client reports, keep rejecting the client's requests,
-    /// and that the client can't eject.
-    pub(crate) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
+    /// and that the client can't eject. Includes the [rejecting survivors](Self::rejecting_survivors).
+    pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.last_seen) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();
         if self.planted.is(Planted::LeftRefusing) {
             return refusing;
         }
+        refusing.extend(self.rejecting_survivors.keys());
         let reported = self.with_refusal.iter().map(|id| (*id, &self.attachments[id]));
         for (volume, known) in reported.filter(|(_, it)| is_fresh(it)) {
             for (&index, group) in &known.report.groups {

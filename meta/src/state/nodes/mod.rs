@@ -137,6 +137,11 @@ impl Device {
         }
     }
 
+    /// Returns whether the device is out of service, or the leader has recorded that it is waiting for it.
+    pub(crate) fn is_absent(&self) -> bool {
+        self.state != DeviceState::Active || self.attributes.absent_ms > 0
+    }
+
     /// Returns whether the device has been neither replaced nor removed.
     pub fn is_in_use(&self) -> bool {
         matches!(self.state, DeviceState::Active | DeviceState::Failed)

@@ -17,7 +17,7 @@ use super::descriptor::level_of;
 use crate::limits::FOUND_REPLICAS_MAX;
 use crate::state::State;
 use crate::state::codec::record;
-use crate::state::model::{Holder, Volume};
+use crate::state::model::{Device, Holder, Volume};
 
 record! {
     /// Everything that a metadata recovery has learned about a volume that is not back in service.
@@ -199,11 +199,12 @@ impl DiscoveredVolume {
     }
 
     /// Returns the configuration that each group should continue with, or `None` if the volume cannot be served.
-    pub(super) fn configs(&self, state: &State, accept_loss: bool) -> Option<Vec<GroupConfig>> {
+    /// `accepted_loss` has the devices that the operator has declared lost, if they accept a loss in this volume.
+    pub(super) fn configs(&self, state: &State, accepted_loss: Option<&[DeviceUuid]>) -> Option<Vec<GroupConfig>> {
         let volume = self.record.as_ref()?;
         let config = |index| match self.complete_config(volume, index, state) {
-            None if accept_loss => self.with_loss(index, state),
-            complete => complete.cloned(),
+            Some(complete) => Some(complete.clone()),
+            None => self.with_loss(index, state, accepted_loss?),
         };
         indexes(volume).map(config).collect()
     }
@@ -244,11 +245,16 @@ impl DiscoveredVolume {
 
     /// Builds a configuration that accepts data loss: the reported replicas become the in-sync set. A group without any
     /// replica starts empty.
-    fn with_loss(&self, index: GroupIndex, state: &State) -> Option<GroupConfig> {
+    fn with_loss(&self, index: GroupIndex, state: &State, lost: &[DeviceUuid]) -> Option<GroupConfig> {
         let reported = &state.recovery.reported;
         let own = self.groups.get(&index);
         let mut groups = own.into_iter().chain(self.groups.values());
-        let (group, in_sync) = groups.find_map(|group| Some((group, group.surviving_devices(reported)?)))?;
+        let (group, mut in_sync) = groups.find_map(|group| Some((group, group.surviving_devices(reported)?)))?;
+        // The group would wait for a device that was lost after it had reported (rule FD21).
+        let is_gone = |id: &DeviceId| lost.contains(&id.uuid) && state.devices.get(id).is_none_or(Device::is_absent);
+        if !in_sync.iter().all(is_gone) {
+            in_sync.retain(|id| !is_gone(id));
+        }
         let old = &own.unwrap_or(group).config;
         let has_data = own.is_some_and(|own| in_sync.iter().any(|it| own.copies.contains_key(it)));
         Some(GroupConfig {

@@ -101,7 +101,7 @@ impl State {
         let missing = self.missing_devices();
         self.check_declared_lost(&missing, &command.lost)?;
         for id in &command.accept_loss {
-            self.plan(*id, true)?;
+            self.plan(*id, Some(&command.lost))?;
         }
         self.recovery.is_active = false;
         self.declare_lost(time_ms, missing);
@@ -118,7 +118,7 @@ impl State {
         }
 
         for id in Vec::from_iter(self.discovered().keys().copied()) {
-            if let Ok(groups) = self.plan(id, command.accept_loss.contains(&id)) {
+            if let Ok(groups) = self.plan(id, command.accept_loss.contains(&id).then_some(&command.lost)) {
                 self.serve(time_ms, id, groups);
             }
         }
@@ -149,7 +149,7 @@ impl State {
                     .flat_map(DiscoveredVolume::listed_devices),
             );
             self.check_declared_lost(&missing, &command.lost)?;
-            let groups = self.plan(id, command.accept_loss)?;
+            let groups = self.plan(id, command.accept_loss.then_some(&command.lost))?;
             self.declare_lost(time_ms, missing);
             self.serve(time_ms, id, groups);
             self.link_clones(id);
@@ -176,7 +176,7 @@ impl State {
         for id in ids {
             let missing = self.missing_of(self.discovered()[&id].listed_devices());
             if missing.is_empty()
-                && let Ok(groups) = self.plan(id, false)
+                && let Ok(groups) = self.plan(id, None)
             {
                 self.serve(time_ms, id, groups);
                 served.push(id);
@@ -272,14 +272,15 @@ impl State {
     }
 
     /// Computes the group configurations with which volume `id`, found by a metadata recovery, would be put back into
-    /// service.
-    fn plan(&self, id: VolumeId, accept_loss: bool) -> Result<Vec<Group>, Refusal> {
+    /// service. `accepted_loss` has the devices that the operator has declared lost, if they accept a loss in it.
+    fn plan(&self, id: VolumeId, accepted_loss: Option<&[DeviceUuid]>) -> Result<Vec<Group>, Refusal> {
+        let accept_loss = accepted_loss.is_some();
         let found = self.discovered().get(&id).ok_or_else(|| not_listed(id))?;
         // A descriptor of a level that no process supports is forged, and must not block the volume for good.
         if !accept_loss || self.level_to_regain().is_some() {
             self.check_not_deferred(id)?;
         }
-        let known = found.record.as_ref().zip(found.configs(self, accept_loss));
+        let known = found.record.as_ref().zip(found.configs(self, accepted_loss));
         let groups = known.and_then(|(volume, all)| {
             all.into_iter()
                 .map(|config| self.with_raised_epoch(volume, config))

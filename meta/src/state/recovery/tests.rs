@@ -11,8 +11,8 @@ use super::*;
 use crate::state::access::Caller;
 use crate::state::access::tests::{caller, principal};
 use crate::state::command::{
-    AdvanceLockClock, Attach, DeleteSnapshots, DeleteVolume, Detach, EndLocks, GrowVolume, RaiseFeatureLevel,
-    RegisterNode, RekeyVolume, RemoveDevice, RestoreVolume, UnlockSnapshots,
+    AdvanceLockClock, Attach, DeleteSnapshots, DeleteVolume, Detach, DeviceNote, EndLocks, GrowVolume, NoteDevices,
+    RaiseFeatureLevel, RegisterNode, RekeyVolume, RemoveDevice, RestoreVolume, UnlockSnapshots,
 };
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
@@ -885,6 +885,27 @@ fn accepted_loss_needs_all_survivors_even_if_they_are_as_many_as_the_volume_has_
     new.hear(&[1, 2, 3], &[&old.replica(V)]);
     new.apply(finish(&[4, 5], &[V])).unwrap();
     assert_eq!(new.0.groups[&GROUP].seal_quorum(&new.0.volumes[&V]), 3);
+}
+
+#[test]
+fn device_that_is_declared_lost_after_its_report_is_a_survivor_only_if_it_is_up() {
+    for (absent_ms, survivors) in [(0, &[1, 2][..]), (5000, &[1])] {
+        let mut old = cluster();
+        old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
+        old.configure(1, 2, &[1, 2, 3, 4], &[]).unwrap();
+        let mut new = recovered(&State::default(), 10);
+        new.hear(&[1, 2], &[&old.replica(V)]);
+        let devices = vec![DeviceNote {
+            id: device(2),
+            unresponsive: false,
+            absent_ms,
+            cause: String::new(),
+        }];
+        new.apply(NoteDevices { devices }).unwrap();
+        new.apply(finish(&[2, 3, 4], &[V])).unwrap();
+        let expected = Vec::from_iter(survivors.iter().copied().map(device));
+        assert_eq!(new.0.groups[&GROUP].in_sync, expected);
+    }
 }
 
 #[test]

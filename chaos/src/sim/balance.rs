@@ -102,6 +102,37 @@ fn promised(state: &State, device: &DeviceId) -> u64 {
         .sum()
 }
 
+/// The space of a device, in bytes, and its weight in percent.
+struct Load {
+    capacity: u64,
+    weight: f64,
+    used: u64,
+    promised: u64,
+}
+
+impl Load {
+    fn level(&self, bytes: u64) -> f64 {
+        bytes as f64 * 1e4 / self.capacity as f64 / self.weight
+    }
+
+    /// Whether it clearly helps to move a replica that uses `bytes`, of a group of `size` bytes, to `target`.
+    fn is_evened_out_with(&self, target: &Load, bytes: u64, size: u64) -> bool {
+        let evens_out = |high: u64, low: u64, bytes: u64| {
+            self.level(high) > target.level(low) + 10.1
+                && self.level(high.saturating_sub(bytes)) >= target.level(low + bytes)
+        };
+        let unwritten = |load: &Load| load.promised.saturating_sub(load.used);
+        match bytes {
+            // Replicas may be larger than their groups, as with snapshots, and don't shrink when they are written.
+            0 => {
+                evens_out(self.promised, target.promised.max(target.used), size)
+                    && evens_out(unwritten(self), unwritten(target), size)
+            }
+            _ => evens_out(self.used, target.used, bytes),
+        }
+    }
+}
+
 fn is_less_safe(state: &State, group: &Group, from: &DeviceId, to: &DeviceId) -> bool {
     let [before, after] = [from, to].map(|device| shared_fate(state, group, from, device));
     after[0] > before[0] || after[1] > before[1]
@@ -227,31 +258,20 @@ impl World {
         if is_damaged || state.unhealthy_groups().contains(&id) || !group.in_sync.iter().all(is_usable) {
             return None;
         }
-        let level = |device: &DeviceId, bytes: u64| {
-            bytes as f64 * 1e4 / sizes.of_device(device) as f64 / f64::from(state.devices()[device].weight())
-        };
         let targets = state
             .devices()
             .keys()
             .filter(|to| is_usable(to) && !group.in_sync.contains(to));
         let mut pairs = targets.flat_map(|to| group.in_sync.iter().map(move |from| (from, to)));
         let (from, to) = pairs.find(|(from, to)| {
-            let high = sizes.on(state, from);
-            let low = sizes.on(state, to);
-            let evens_out = |high: u64, low: u64, bytes: u64| {
-                level(from, high) > level(to, low) + 10.1
-                    && level(from, high.saturating_sub(bytes)) >= level(to, low + bytes)
-            };
-            let [from_all, to_all] = [from, to].map(|device| promised(state, device));
+            let [source, target] = [from, to].map(|device| Load {
+                capacity: sizes.of_device(device),
+                weight: state.devices()[device].weight().into(),
+                used: sizes.on(state, device),
+                promised: promised(state, device),
+            });
             let size = state.volumes()[&id.volume].group_bytes(id.index);
-            let helps = match bytes {
-                0 => {
-                    evens_out(from_all, to_all, size)
-                        && evens_out(from_all.saturating_sub(high), to_all.saturating_sub(low), size)
-                }
-                _ => evens_out(high, low, bytes),
-            };
-            helps
+            source.is_evened_out_with(&target, bytes, size)
                 && !is_less_safe(state, group, from, to)
                 && (self.options.racks == 0 || shared_fate(state, group, from, to)[0] == 0)
         })?;
@@ -259,5 +279,22 @@ impl World {
             "group {id} could move from {from} to {to}: {:?}",
             state.devices()
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_replica_need_not_move_to_a_device_that_holds_more_than_it_has_promised() {
+        let load = |used: u64, promised: u64| Load {
+            capacity: 7 * UNIT_BYTES / 2,
+            weight: 100.0,
+            used: used * UNIT_BYTES,
+            promised: promised * UNIT_BYTES,
+        };
+        assert!(load(0, 3).is_evened_out_with(&load(1, 1), 0, UNIT_BYTES));
+        assert!(!load(0, 3).is_evened_out_with(&load(2, 1), 0, UNIT_BYTES));
     }
 }

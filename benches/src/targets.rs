@@ -418,7 +418,7 @@ fn bring_up_cairn(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up>
     create_anew(&cluster, size, flags)?;
     let access = match kind {
         Kind::CairnLibrary => Access::Library(Rc::new(Library::open(&cluster.path().join("cairn.toml"), VOLUME)?)),
-        Kind::CairnVhost | Kind::CairnFresh => Access::Vhost(cluster.vhost_socket(VOLUME)),
+        Kind::CairnVhost | Kind::CairnFresh => Access::Vhost(vhost_socket(&cluster)?),
         _ => Access::Fio(Target::Nbd(cluster.uri(VOLUME)), &[]),
     };
     Ok(Up {
@@ -488,6 +488,12 @@ pub(crate) fn create_anew(cluster: &Dev, size: ByteSize, flags: &[&str]) -> anyh
     run_cairn(cluster, &["volume", "delete", VOLUME, "--yes", "--force", "--now"])?;
     let size = size.0.to_string();
     run_cairn(cluster, &[&["volume", "create", VOLUME, &size], flags].concat())
+}
+
+/// Returns the volume's vhost-user socket, which a new volume would get only after some seconds without this call.
+pub(crate) fn vhost_socket(cluster: &Dev) -> anyhow::Result<PathBuf> {
+    run_cairn(cluster, &["attach", VOLUME])?;
+    Ok(cluster.vhost_socket(VOLUME))
 }
 
 /// Runs a command against the cluster. The error has what a failed command has printed.

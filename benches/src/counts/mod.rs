@@ -108,7 +108,11 @@ fn count(cluster: &Dev, preload: &Preload, rounds: u32) -> anyhow::Result<Counts
         Vec::from_iter(parts.map(|(_, pid)| pid))
     });
     let fill = LARGE_WRITES.load(VOLUME_SIZE, Stop::Once);
-    let mut guest = Guest::connect(&cluster.vhost_socket(VOLUME), load_of(&DEEP_WRITES).depth, fill.blocks)?;
+    let mut guest = Guest::connect(
+        &targets::vhost_socket(cluster)?,
+        load_of(&DEEP_WRITES).depth,
+        fill.blocks,
+    )?;
     let mut counts = Counts::new();
     // The first pass also starts all threads that the probes of the second must cover.
     for is_probing in [false, true] {

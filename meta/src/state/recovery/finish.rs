@@ -131,6 +131,9 @@ impl State {
         for id in &command.accept_loss {
             self.note_reverted(*id);
         }
+        if !command.accept_loss.is_empty() {
+            self.withdraw_reports(time_ms, &command.lost);
+        }
         let recovered = self.volumes.len() as u64;
         let left = self.discovered().len() as u64;
         let details = EventDetails::RecoveryFinished { recovered, left };
@@ -156,6 +159,7 @@ impl State {
             self.rejoin_mirror(time_ms, id, command.accept_loss);
             if command.accept_loss {
                 self.note_reverted(id);
+                self.withdraw_reports(time_ms, &command.lost);
             }
             let name = &self.volumes[&id].name;
             self.log_event(Event::new(time_ms, EventDetails::VolumeAdopted).of_volume(id, name));
@@ -251,6 +255,19 @@ impl State {
             first.uuid
         );
         Err(Refusal::new(Code::NotEnoughDevices, text))
+    }
+
+    /// Treats the absent devices among `lost` as if they had never reported, because an accepted loss continues
+    /// without them where it can (rule FD21). If one of them returns after all, it reports again, and the replicas that
+    /// were left out are kept as late ones (rule M5).
+    fn withdraw_reports(&mut self, time_ms: u64, lost: &[DeviceUuid]) {
+        let is_withdrawn = |id: &&DeviceId| {
+            let device = self.devices.get(*id);
+            lost.contains(&id.uuid) && device.is_some_and(|it| it.is_in_use() && it.is_absent())
+        };
+        let withdrawn = BTreeSet::from_iter(self.recovery.reported.iter().filter(is_withdrawn).copied());
+        self.recovery.reported.retain(|id| !withdrawn.contains(id));
+        self.declare_lost(time_ms, withdrawn);
     }
 
     /// Marks `devices` as lost and failed, so that their replicas are rebuilt elsewhere immediately. They may register

@@ -888,7 +888,7 @@ fn accepted_loss_needs_all_survivors_even_if_they_are_as_many_as_the_volume_has_
 }
 
 #[test]
-fn device_that_is_declared_lost_after_its_report_is_a_survivor_only_if_it_is_up() {
+fn device_that_is_declared_lost_after_its_report_is_a_survivor_if_up_and_otherwise_keeps_its_replica() {
     for (absent_ms, survivors) in [(0, &[1, 2][..]), (5000, &[1])] {
         let mut old = cluster();
         old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
@@ -905,6 +905,10 @@ fn device_that_is_declared_lost_after_its_report_is_a_survivor_only_if_it_is_up(
         new.apply(finish(&[2, 3, 4], &[V])).unwrap();
         let expected = Vec::from_iter(survivors.iter().copied().map(device));
         assert_eq!(new.0.groups[&GROUP].in_sync, expected);
+
+        // If it was only rebooting, its replica may have writes that the survivor lacks.
+        new.hear(&[2], &[&old.replica(V)]);
+        assert_eq!(new.0.is_barred_as_newer(GROUP, &device(2)), survivors == [1]);
     }
 }
 

@@ -1,11 +1,15 @@
 //! Keeps the leader's in-memory `Observations` consistent with the replicated state. Works on the differences between
 //! two copies of the state, so the cost depends on the changes and not on the cluster's size.
 
+use std::time::Duration;
+
 use cairn_proto::ids::{DeviceId, GuestTurn, VolumeId};
 use cairn_proto::time::Time;
 
 use super::observations::Observations;
-use crate::state::model::{State, Volume};
+use crate::limits::REPAIR_PAUSE_MS;
+use crate::state::model::{Device, DeviceState, State, Volume};
+use crate::state::nodes::space::Fullness;
 
 /// Returns the fields of `volume` that change when a client attaches or detaches it. The leader compares them to know
 /// when to restart the timeout after which an unresponsive client counts as dead.
@@ -27,6 +31,11 @@ fn guest_of(volume: &Volume) -> Option<(GuestTurn, bool, bool)> {
     guests
         .is_taken()
         .then(|| (guests.turn, guests.guest.is_some(), volume.is_guest_held()))
+}
+
+/// Returns whether the state of `device` allows copies to it.
+fn accepts_copies(device: &Device) -> bool {
+    device.state == DeviceState::Active && device.fullness() < Fullness::Full
 }
 
 impl Observations {
@@ -62,6 +71,10 @@ impl Observations {
                 *self.removal_counts.entry(*device).or_default() += 1;
                 self.note_replaced(state, *id, *device);
             }
+            let is_added = |device| old.is_some_and(|old| old.listed_devices().all(|listed| listed != device));
+            if new.is_some_and(|new| new.listed_devices().any(is_added)) {
+                self.shorten_backoff(id.volume);
+            }
         }
         self.follow_devices(&old, state);
         self.follow_late(state, now);
@@ -75,6 +88,17 @@ impl Observations {
                     "an old report of volume {id} is kept"
                 );
             }
+        }
+    }
+
+    /// Cuts the backoff of the stalled repair of volume `id` to its first step, because the cause may have gone. The
+    /// first step remains, because the leader itself replaces the spare of a stalled copy, and would otherwise retry
+    /// without a pause.
+    fn shorten_backoff(&mut self, id: VolumeId) {
+        if let Some((until, pause)) = self.paused.get_mut(&id) {
+            let first = Duration::from_millis(REPAIR_PAUSE_MS.0);
+            let began = until.saturating_since(Time::ZERO).saturating_sub(*pause);
+            (*until, *pause) = (Time::ZERO + began + first, first);
         }
     }
 
@@ -105,6 +129,12 @@ impl Observations {
                 self.removal_counts.remove(id);
             } else if old.map(|it| &it.principal) != new.map(|it| &it.principal) {
                 rekeyed.push(id);
+            }
+            if old.is_some_and(|old| !accepts_copies(old)) && new.is_some_and(accepts_copies) {
+                state
+                    .groups_on(id)
+                    .iter()
+                    .for_each(|it| self.shorten_backoff(it.volume));
             }
         }
         for (name, old, new) in state.principals.changes_since(&old.principals) {

@@ -709,6 +709,24 @@ fn stalled_repair_worker_yields_to_others_and_is_retried() {
 }
 
 #[test]
+fn long_backoff_of_a_stalled_repair_ends_when_a_device_has_room_again_or_a_spare_is_added() {
+    let frees_space = |story: &mut Story| drop(story.fixture.apply(Story::uses(3, 0)).unwrap());
+    let gets_spare = |story: &mut Story| moving::drain(story, 3, true).unwrap();
+    for change in [frees_space, gets_spare] {
+        let mut story = Story::new();
+        story.view.record_damaged(NodeId(2), [VolumeId(1)], &story.fixture.0);
+        story.fixture.apply(Story::uses(3, 1024 * GIB)).unwrap();
+        let longest = Duration::from_millis(REPAIR_PAUSE_MS.1);
+        story.view.paused.insert(VolumeId(1), (story.now + longest, longest));
+        story.pass(REPAIR_PAUSE_MS.0 / 1000 + 10);
+        assert_eq!(story.keeper(), None);
+        change(&mut story);
+        story.pass(5);
+        assert!(story.keeper().is_some());
+    }
+}
+
+#[test]
 fn repair_tasks_per_node_are_bounded() {
     let mut story = Story::new();
     let volumes: Vec<VolumeId> = (0..30)

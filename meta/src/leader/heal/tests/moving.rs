@@ -10,7 +10,7 @@ use crate::state::model::MovePurpose;
 use crate::state::replicas::redundancy::ConfirmQuorum;
 use crate::state::replicas::redundancy::tests::{create_with, set};
 
-fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
+pub(super) fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
     let command = DrainNode {
         node: NodeId(number.into()),
         drain,

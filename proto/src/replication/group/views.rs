@@ -97,6 +97,8 @@ impl Group {
             && !self.awaits_renewal
             && self.change.is_none()
             && self.lost.is_empty()
+            // An only member may have damage that nobody has found yet.
+            && (self.in_sync.len() > 1 || self.config.stale.is_empty())
             && self.writers().iter().all(is_tidy)
     }
 

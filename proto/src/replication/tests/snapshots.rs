@@ -423,6 +423,23 @@ fn dead_spans_stay_open_while_a_block_is_lost() {
 }
 
 #[test]
+fn dead_spans_stay_open_while_the_only_member_may_need_an_ejected_device() {
+    for is_listed in [true, false] {
+        let mut world = with_dead_span(usual());
+        (world.copies, world.meta.quorums.write_quorum) = (1, 1);
+        for config in &mut world.meta.configs {
+            config.stale = Vec::from_iter(is_listed.then_some(config.in_sync[1]));
+            config.in_sync.truncate(1);
+            config.epoch.0 += 1;
+        }
+        world.crash(1);
+        attach(&mut world);
+        wait(&mut world, 10_000);
+        assert_eq!(world.meta.lineage.views.table.dead_spans(), usize::from(is_listed));
+    }
+}
+
+#[test]
 fn deleted_view_stays_in_the_table_until_all_members_have_removed_its_pages() {
     let mut world = with_dead_span(usual());
     world.devices[1].is_lazy = true;

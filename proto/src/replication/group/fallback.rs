@@ -46,6 +46,8 @@ pub(super) struct Attempt {
     members: BTreeMap<Slot, Vec<bool>>,
     /// The other devices that have not responded yet.
     others: SlotMask,
+    /// The devices whose response the attempt needs, because they may have a higher version (rule FD7).
+    awaited: SlotMask,
     /// True if a device that may have the block has failed its request, so that its version is unknown.
     is_incomplete: bool,
     /// True if a device has rejected the request for a reason that is likely to pass.
@@ -95,7 +97,9 @@ impl Group {
             let is_listed = replica.role != Role::InSync && self.config.has_device(member.device);
             is_listed && member.sealed
         });
-        let others = reachable.and(awaited.or(self.slots(|replica| replica.health.is_given_up)));
+        // A joining member that is not awaited may have received the block before it was damaged.
+        let optional = self.slots(|replica| replica.health.is_given_up || replica.role == Role::Joining);
+        let others = reachable.and(awaited.or(optional));
         if others.is_empty() || !awaited.minus(others).is_empty() {
             return false;
         }
@@ -109,6 +113,7 @@ impl Group {
             is_retry,
             members: members.iter().map(|slot| (slot, self.held(cx, slot, range))).collect(),
             others,
+            awaited,
             is_incomplete: false,
             has_busy_device: false,
             copies: blocks_of(range).map(|_| Vec::new()).collect(),
@@ -152,7 +157,6 @@ impl Group {
         slot: Slot,
         response: Option<FallbackResponse>,
     ) {
-        let is_given_up = self.replicas[slot].health.is_given_up;
         let Some(state) = self.io.reads.get_mut(&read).filter(|state| state.result.is_none()) else {
             return;
         };
@@ -176,7 +180,7 @@ impl Group {
                 }
             }
             Some(FallbackResponse::NoReplica) => {}
-            _ => attempt.is_incomplete |= held.is_none() && !is_given_up,
+            _ => attempt.is_incomplete |= attempt.awaited.contains(slot),
         }
         self.finish_fallback(cx, read);
     }
@@ -187,11 +191,7 @@ impl Group {
         let Fallback::Running(attempt) = &state.fallback else {
             return;
         };
-        if attempt
-            .others
-            .iter()
-            .any(|slot| !self.replicas[slot].health.is_given_up)
-        {
+        if !attempt.others.and(attempt.awaited).is_empty() {
             return;
         }
         let blocks = blocks_of(state.range).zip(&attempt.copies);

@@ -31,10 +31,15 @@ impl Group {
     /// Returns the devices that may have a good copy of blocks which no available member can read: former members, and
     /// members that have not been compared since the blocks were lost (rule FD7).
     pub(super) fn may_have_damaged_blocks(&self, cx: &Context) -> SlotMask {
+        // Damage on an only member does not count as lost until a copy needs the block, so a comparison does not show
+        // who else has it.
+        let has_one_member = self.in_sync.len() == 1;
         self.slots(|replica| {
+            // The flag remains set if guests overwrite the lost blocks.
+            let is_flagged = replica.may_hold_lost_blocks && !self.lost.is_empty();
             let may_have = match replica.role {
-                Role::InSync => replica.may_hold_lost_blocks,
-                Role::Joining => replica.may_hold_lost_blocks || (replica.stale && !replica.is_new),
+                Role::InSync => is_flagged,
+                Role::Joining => is_flagged || ((replica.stale || has_one_member) && !replica.is_new),
                 Role::Out => self.config.stale.contains(&cx.members[replica.member].device),
             };
             may_have && !replica.health.is_given_up

@@ -733,6 +733,86 @@ fn read_of_a_lost_block_outlasts_a_busy_moment_of_the_former_member_that_has_it(
     world.history.check().unwrap();
 }
 
+#[test]
+fn former_member_repairs_a_lost_block_whose_damage_the_source_of_its_resync_has_forgotten() {
+    for is_below_watermark in [false, true] {
+        let mut world = written(Planted::Nothing);
+        world.may_be_lost = true;
+        eject(&mut world, C);
+        // The second write tells the members that the first one is stable.
+        [BLOCK, 7].into_iter().for_each(|block| write(&mut world, 0, block, 1));
+        let (newest, watermarks) = (value(&world, B), world.devices[B].stables.clone());
+        world.rot(A, BLOCK);
+        world.crash(B);
+        come_back(&mut world, 0, C);
+        tell_for_a_while(&mut world, 0);
+        world.run_until("c replaces b", |world| is_in_sync(world, C) && !is_in_sync(world, B));
+        assert!(!read_ends(&mut world, 0, BLOCK));
+
+        // b returns first, so the read's fallback fails: no member says which version the block has.
+        for d in [A, C] {
+            world.crash(d);
+            world.devices[d].has_forgotten_damage = true;
+        }
+        world.restart(B);
+        if is_below_watermark {
+            world.devices[B].stables = watermarks;
+        }
+        world.connect(0, B);
+        world.run_until("b has got the read", |world| {
+            let is_read = |(_, message): &(_, Message)| matches!(message, Message::Read(_));
+            world.holders[0].links[B].to_device.iter().any(is_read)
+        });
+        [A, C].into_iter().for_each(|d| come_back(&mut world, 0, d));
+        world.run_until("b is admitted", |world| is_in_sync(world, B));
+        for d in [A, C] {
+            world.devices[d].has_forgotten_damage = false;
+        }
+        check_healed(&mut world, 0);
+        assert!(!world.results.contains_key("damaged"));
+        assert_eq!([A, C].map(|d| value(&world, d)), [newest; 2]);
+    }
+}
+
+#[test]
+fn read_of_a_block_damaged_on_the_only_member_waits_until_the_former_member_is_admitted() {
+    let mut world = single_replica_with(true);
+    world.may_be_lost = true;
+    world.devices[B].blocks = world.devices[A].blocks.clone();
+    world.devices[B].groups = world.devices[A].groups.clone();
+    world.devices[B].full = true;
+    write(&mut world, 0, 9, 1);
+    world.move_copy(A, B);
+    run_for(&mut world, Duration::from_millis(1));
+    world.connect(0, B);
+    run_for(&mut world, usual().health_interval);
+    // b has been compared, but can't respond to the read's fallback.
+    world.devices[B].rejects_reads = true;
+    world.rot(A, BLOCK);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    assert_eq!(world.run_until_wait(0).awaited, [world.devices[B].id]);
+    world.devices[B].rejects_reads = false;
+    world.run_until("read", |world| world.is_idle(0));
+    assert!(!world.results.contains_key("damaged"));
+}
+
+#[test]
+fn block_damaged_on_the_only_replica_is_read_from_the_destination_of_its_move() {
+    let mut world = single_replica();
+    (world.meta.copies, world.may_be_lost) = (1, true);
+    world.move_copy(A, B);
+    run_for(&mut world, Duration::from_millis(1));
+    world.connect(0, B);
+    let has_copy = |world: &World| value(world, B) == value(world, A);
+    world.run_until("the block is copied", has_copy);
+    world.meta.down = true;
+    world.rot(A, BLOCK);
+    assert!(read_ends(&mut world, 0, BLOCK));
+    assert!(!is_in_sync(&world, B));
+    assert!(!world.results.contains_key("damaged"));
+    world.history.check().unwrap();
+}
+
 /// c is ejected and full. It has an older version of a block that is then damaged on a and b.
 fn former_member_has_older_version(planted: Planted) -> World {
     let mut world = written(planted);

@@ -32,6 +32,8 @@ pub(super) struct Device {
     pub(super) full: bool,
     /// A part of its index is lost: it can't say what it holds, and takes no copies.
     pub(super) unlisted: bool,
+    /// It lists damaged blocks as intact, as a device does after a restart until it has read them again.
+    pub(super) has_forgotten_damage: bool,
     /// It rejects reads, as it does for blocks whose part of the index is unreadable.
     pub(super) rejects_reads: bool,
     /// It rejects reads, because it has too many requests in flight.
@@ -73,6 +75,7 @@ impl Device {
             alive: true,
             full: false,
             unlisted: false,
+            has_forgotten_damage: false,
             rejects_reads: false,
             is_busy: false,
             seal: Generation::NONE,
@@ -480,14 +483,18 @@ impl Device {
             }
         };
         for ((chunk, layer, block), held) in blocks.range(from..) {
-            let is_old = held.state.version <= collect.above && held.state.content != Content::Damaged;
+            let mut state = held.state;
+            if self.has_forgotten_damage && state.content == Content::Damaged {
+                state.content = Content::Data(crate::checksum::Checksum(0));
+            }
+            let is_old = state.version <= collect.above && state.content != Content::Damaged;
             if groups.group_of(*chunk) != collect.group || is_old {
                 continue;
             }
             let last: Option<&mut Run> = runs.last_mut();
             if let Some(run) = last
-                && run.state == held.state
-                && held.state.content.is_hole()
+                && run.state == state
+                && state.content.is_hole()
                 && (run.range.chunk(), run.layer, run.range.end()) == (*chunk, *layer, *block)
             {
                 run.range = BlockRange::new(*chunk, run.range.start(), run.range.count() + 1).unwrap();
@@ -504,7 +511,7 @@ impl Device {
             runs.push(Run {
                 layer: *layer,
                 range: BlockRange::new(*chunk, *block, 1).unwrap(),
-                state: held.state,
+                state,
             });
         }
         let count: u32 = runs.iter().map(|run| run.range.count()).sum();

@@ -97,11 +97,14 @@ impl Group {
                 self.replicas[target].dirty.insert(write.layer, write.range);
             }
         }
+        let above = self.shared_until(cx, target);
+        // A source that has forgotten its damage lists no lost block up to `above`, and the target has all of those.
+        self.replicas[target].may_hold_lost_blocks |= above > Version::ZERO && !self.lost.is_empty();
         let chunk = self.replicas[target].compared;
         self.replicas[target].compare = Some(ResyncComparison {
             id,
             source,
-            above: self.shared_until(cx, target),
+            above,
             cut: self.last_version(cx),
             streams: [ListStream::from_chunk(chunk), ListStream::from_chunk(chunk)],
         });
@@ -165,13 +168,14 @@ impl Group {
                 replica.note_higher_lost(range);
             }
         }
+        // A device forgets its damage when it restarts, so the source may list a lost block as intact.
+        replica.may_hold_lost_blocks |= is_lost && own.version == source.version && own.content != Content::Damaged;
         if source.content == Content::Damaged && is_lost {
             // No member has a good copy of the block, except perhaps the target.
             if own.version < source.version {
                 replica.dirty.insert(layer, range);
-            } else if own.version > source.version || own.content != Content::Damaged {
-                replica.may_hold_lost_blocks = true;
             }
+            replica.may_hold_lost_blocks |= own.version > source.version;
             return;
         }
         let lacks =

@@ -197,6 +197,20 @@ impl Observations {
         members.any(|member| self.is_unknown(member, now) || has_just_started(member))
     }
 
+    /// Whether a member of `group` has not reported to this leader, and is not lost yet. It may have the only record of
+    /// a lost block, because the other members forget their damage when they restart. Maintenance does not extend this
+    /// wait.
+    pub(super) fn has_unheard_member(&self, state: &State, group: &Group, now: Time) -> bool {
+        let mut unheard = group.in_sync.iter().filter(|id| self.last_heartbeat(id).is_none());
+        unheard.any(|id| {
+            state.devices().get(id).is_some_and(|device| {
+                let waited = self.absence(id, device, now).max(self.time_since_seen(id, now));
+                let is_drained = device.unresponsive && device.attributes.draining.is_some();
+                device.state == DeviceState::Active && !is_drained && waited < self.timeout
+            })
+        })
+    }
+
     /// Whether each running member of the complete group `id` has sent a heartbeat since its last change. Only then has
     /// it reported the lost blocks that the copy to a new member has found.
     fn has_heard_from_members(&self, id: GroupId, group: &Group, now: Time) -> bool {
@@ -313,9 +327,14 @@ pub(super) fn is_awaited(
     device: &DeviceId,
     now: Time,
 ) -> bool {
+    let has_unheard_member = view.has_unheard_member(state, group, now);
     let may_have_unreported_loss = match is_complete(&state.volumes()[&id.volume], group) {
-        true => !view.has_heard_from_members(id, group, now),
+        true => has_unheard_member || !view.has_heard_from_members(id, group, now),
         false if state.volumes()[&id.volume].desired_replicas() <= 2 => {
+            view.is_kept_from_joining(state, id, device, now)
+        }
+        // The removal of a device that is crowded out comes before any rebuild, so it must not wait.
+        false if has_unheard_member && !is_crowded_out(state, id, device, &group.in_sync) => {
             view.is_kept_from_joining(state, id, device, now)
         }
         false => view.has_failing_path(state, id, device, now),

@@ -313,9 +313,9 @@ impl Observations {
             && own.generation() <= history.rewritten
             && !self.is_damage_reported(state, id, &joiner);
         // A digest covers versions, not data. An only member may have damage that nobody has found, and a group that
-        // waits may lack writes that the joiner has.
+        // waits may lack writes that the joiner has. A member that has not reported may know of lost blocks.
         let is_source_unverified = self.verifications.unverified_only_replica(state, id).is_some();
-        let is_awaited = self.open_wait(id, state).is_some();
+        let is_awaited = self.open_wait(id, state).is_some() || self.has_unheard_member(state, group, now);
         let query = self.marks.query((joiner, id, Some(walk)), now);
         let response = query.response?;
         query.expected = Some(response.digest?).filter(|digest| digests.contains(digest));

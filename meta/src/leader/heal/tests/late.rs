@@ -318,6 +318,18 @@ fn former_member_is_removed_once_heartbeats_report_no_damage() {
 }
 
 #[test]
+fn new_leader_keeps_a_former_member_listed_until_a_late_member_has_reported() {
+    let mut story = with_one_absent();
+    story.dies(1);
+    story.view.reset(story.now);
+    story.pass_with(None, 20);
+    assert_eq!(story.group().stale, [device(3)], "only device 1 knows of the damage");
+    story.alive.push(1);
+    story.pass_with(None, 3);
+    assert_eq!(story.group().stale, []);
+}
+
+#[test]
 fn new_leader_continues_the_move_that_brings_back_an_absent_member() {
     let mut story = with_one_absent();
     story.alive.push(3);

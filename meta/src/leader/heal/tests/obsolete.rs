@@ -20,7 +20,7 @@ fn is_emptied(story: &mut Story, member: u8, joiner: u8, seconds: u64) -> bool {
         let change = GroupChange {
             index: GROUP.index,
             epoch: story.group().epoch,
-            in_sync: vec![device(member), device(joiner)],
+            in_sync: [story.group().in_sync, vec![device(joiner)]].concat(),
             joining: Vec::new(),
             cause: String::new(),
         };
@@ -51,15 +51,9 @@ fn is_emptied(story: &mut Story, member: u8, joiner: u8, seconds: u64) -> bool {
     is_emptied
 }
 
-#[test]
-fn obsolete_replica_is_emptied_only_after_the_only_member_is_verified() {
-    let mut story = Story::of(single_replica(GIB));
-    let generation = story.attach(1, false);
-    let member = story.group().in_sync[0].uuid.0[0];
-    let joiner = member % NODES + 1;
-    story.configure(&[member], &[joiner]);
+/// Takes a snapshot, and ends a wait of the holder with `generation`, which counts as a rewrite of the volume.
+fn rewrite_after_snapshot(story: &mut Story, generation: Generation) {
     story.fixture.take(GROUP.volume, "s");
-    // The end of any wait counts as a rewrite of the volume.
     let end = WaitEnd {
         group: GROUP,
         generation,
@@ -75,6 +69,37 @@ fn obsolete_replica_is_emptied_only_after_the_only_member_is_verified() {
     };
     let (waits, newer_replicas) = (vec![end], Vec::new());
     story.fixture.apply(EndWaits { waits, newer_replicas }).unwrap();
+}
+
+#[test]
+fn obsolete_replica_is_emptied_only_after_a_late_member_has_reported_to_the_new_leader_or_is_lost() {
+    for returns in [true, false] {
+        let mut story = Story::new();
+        let generation = story.attach(1, false);
+        story.configure(&[1, 2], &[]);
+        story.configure(&[1, 2], &[3]);
+        rewrite_after_snapshot(&mut story, generation);
+        story.dies(2);
+        story.view.reset(story.now);
+        assert!(!is_emptied(&mut story, 1, 3, MARK_WANTED_MS / 1000 + 15));
+        story.alive.extend(returns.then_some(2));
+        let seconds = if returns {
+            3
+        } else {
+            story.settings.rebuild_after.as_secs()
+        };
+        assert!(is_emptied(&mut story, 1, 3, seconds));
+    }
+}
+
+#[test]
+fn obsolete_replica_is_emptied_only_after_the_only_member_is_verified() {
+    let mut story = Story::of(single_replica(GIB));
+    let generation = story.attach(1, false);
+    let member = story.group().in_sync[0].uuid.0[0];
+    let joiner = member % NODES + 1;
+    story.configure(&[member], &[joiner]);
+    rewrite_after_snapshot(&mut story, generation);
     assert!(!is_emptied(&mut story, member, joiner, MARK_WANTED_MS / 1000 + 8));
 
     let (state, verifications) = (&story.fixture.0, &mut story.view.verifications);

@@ -90,6 +90,8 @@ pub(super) struct BadDisk {
     pub(super) keeps_unnoticed_losses: bool,
     /// The contents that were corrupted on this disk when no other device had a copy.
     pub(super) last_copies: Vec<Content>,
+    /// The number of corrupted contents, and the applied index of the metadata, when `last_copies` was last updated.
+    pub(super) last_copies_as_of: (usize, u64),
     /// The volumes that the disk listed before each time that it was reverted. `None` if its node was down.
     pub(super) reverted_listings: Vec<Option<Vec<VolumeReport>>>,
 }
@@ -105,6 +107,7 @@ impl BadDisk {
             quiet_until: Time::ZERO,
             keeps_unnoticed_losses: false,
             last_copies: Vec::new(),
+            last_copies_as_of: (0, 0),
             reverted_listings: Vec::new(),
         }
     }
@@ -175,7 +178,6 @@ impl World {
             _ => false,
         };
         self.count_failing_look();
-        self.record_last_copies();
         if (has_failed && self.may_be_unusable(node))
             || self.is_bad_disk_useless()
             || self.is_bad_disk_needed_as_spare()
@@ -592,7 +594,6 @@ impl World {
             FaultKind::StaleSector => disk.revert_sector(at, rng.index(SECTORS_PER_BLOCK) * SECTOR_BYTES),
             _ => disk.flip_bit(at, rng.index(BLOCK_BYTES * 8)),
         }
-        self.record_last_copies();
         let owner = if hits_store { "the store" } else { "a guest" };
         self.note(format_args!(
             "node-{node}: {} with {at}, a block of {owner}",

@@ -85,8 +85,14 @@ impl World {
     }
 
     /// Records the corrupted contents that have no copy left, because an accepted loss has reduced their group to the
-    /// faulty disk. It is too late for that when a guest reads them: the group may have been rebuilt by then.
+    /// faulty disk. It is too late for that when a guest reads them: the group may have been rebuilt by then. A rebuild
+    /// can take less than a second, so this runs after each step.
     pub(super) fn record_last_copies(&mut self) {
+        let applied = self.meta_states().map(|(applied, _)| applied).max().unwrap_or_default();
+        let progress = (self.disks[usize::from(self.victim())].harmed.len(), applied);
+        if std::mem::replace(&mut self.bad_disk.last_copies_as_of, progress) == progress {
+            return;
+        }
         let Some(state) = self.newest_state() else { return };
         let faulty = self.setup.device(self.victim());
         let mut groups = state.groups().iter();

@@ -437,6 +437,7 @@ impl World {
         }
         if self.options.recoveries > 0 || self.options.rot {
             self.watch_meta(process)?;
+            self.record_last_copies();
         }
         if self.options.snapshots {
             self.watch_snapshots(process)?;

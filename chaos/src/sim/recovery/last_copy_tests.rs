@@ -10,7 +10,6 @@ use cairn_proto::planted::Planted;
 use crate::checker::history::Violation;
 use crate::sim::late_replica::tests::{corrupt, written_cluster};
 use crate::sim::process::Process;
-use crate::sim::world::World;
 
 #[test]
 fn corrupted_blocks_of_the_last_replica_give_errors_also_after_a_rebuild() -> Result<(), Violation> {
@@ -46,13 +45,9 @@ fn corrupted_blocks_of_the_last_replica_give_errors_also_after_a_rebuild() -> Re
     world.pass(Duration::from_secs(20))?;
     let (lost, accept_loss) = (world.destroyed_devices(), vec![group.volume]);
     world.command(FinishRecovery { lost, accept_loss }.into())?;
-    let is_recorded = |world: &mut World| {
-        world.record_last_copies();
-        !world.bad_disk.last_copies.is_empty()
-    };
-    assert!(world.run_until(Duration::from_secs(20), is_recorded)?);
 
-    world.pass(Duration::from_secs(120))?;
+    world.pass(Duration::from_secs(140))?;
+    assert!(!world.bad_disk.last_copies.is_empty());
     assert_eq!(world.in_sync_nodes(group).unwrap().len(), 3);
     world.read_everything()?;
     assert!(world.errors.contains_key("Damaged"), "{:?}", world.errors);

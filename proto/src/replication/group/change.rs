@@ -166,9 +166,24 @@ impl Group {
             let has_writes = acknowledged.all(|write| change.in_sync.minus(write.pending).len() >= needed);
             return has_writes && (stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync));
         }
-        let has_writes = self.has_acknowledged_writes(change.in_sync, needed);
+        let exempt = self.exempt_from_admission(cx, change.in_sync);
+        let has_writes = self.has_acknowledged_writes(change.in_sync.minus(exempt), needed - exempt.len());
         coverage::hit_if(!has_writes, Mark::ChangeAwaitsWrites);
         has_writes
+    }
+
+    /// Returns the members that need not be complete for the in-sync set to become `proposed`: those that are due for
+    /// ejection, if the change only adds a member to a group that is smaller than its write quorum (rule 19). Such a
+    /// change relies on them no more than before, and they can't be ejected until it is made.
+    fn exempt_from_admission(&self, cx: &Context, proposed: SlotMask) -> SlotMask {
+        let needs_all = cx.settings.quorums.propose(proposed.len()) == proposed.len();
+        let only_adds = self.in_sync.minus(proposed).is_empty();
+        let failing = self.in_sync.iter().filter(|slot| self.is_due_for_ejection(cx, *slot));
+        let failing: SlotMask = failing.collect();
+        match needs_all && only_adds && failing != self.in_sync {
+            true => failing,
+            false => SlotMask::NONE,
+        }
     }
 
     /// Returns true if every acknowledged write is known to be durable on `needed` of `members` (rule 19). Valid only

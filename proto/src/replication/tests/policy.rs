@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::stories::{attached, is_served, range};
+use super::usual;
 use super::world::{Faults, World};
 use crate::ids::{ClusterIncarnation, Revision};
 use crate::planted::{BUILT_IN, Planted};
@@ -165,4 +166,33 @@ fn stale_device_substitutes_for_a_lost_member_during_a_quorum_increase() {
     world.submit(h, range(0, 1), true);
     world.run_until("it is served", |world| world.is_idle(h) && is_served(world, h));
     assert_eq!(world.meta.configs[0].in_sync, [0, 2].map(|d| world.devices[d].id));
+}
+
+#[test]
+fn group_that_is_raised_to_a_quorum_of_three_replaces_one_of_its_two_members_that_is_unreadable() {
+    let mut world = World::new(1, Faults::default(), usual());
+    let ids = Vec::from_iter(world.devices.iter().map(|device| device.id));
+    let confirmed = Quorums {
+        write_quorum: 3,
+        ..MAJORITY.changing(2, 3)
+    };
+    (world.copies, world.meta.copies, world.meta.quorums) = (4, 4, confirmed);
+    for config in &mut world.meta.configs {
+        (config.in_sync, config.stale) = (ids[..2].to_vec(), ids[2..].to_vec());
+    }
+    let h = world.attach();
+    [0, 1].into_iter().for_each(|d| world.connect(h, d));
+    world.run_until("served", |world| is_served(world, h));
+    world.submit(h, range(0, 1), true);
+    world.run_until("written", |world| world.is_idle(h));
+
+    // The refill of the member never ends, because it can't list its blocks.
+    world.crash(0);
+    world.devices[0].mark_lost_commits();
+    world.devices[0].unlisted = true;
+    world.restart(0);
+    [0, 2].into_iter().for_each(|d| world.connect(h, d));
+    world.run_until("replaced", |world| world.meta.configs[0].in_sync == ids[1..]);
+    world.submit(h, range(0, 1), true);
+    world.run_until("written", |world| world.is_idle(h));
 }

@@ -7,8 +7,8 @@
 //! - No new fault hits the disk once a volume may have a single replica. Earlier damage stays.
 //! - If the device has lost commits and nobody could detect that, an empty device replaces it before its node starts.
 //!
-//! One combination can still destroy a last copy: a recovery of the metadata accepts a loss, and leaves a group with
-//! only this disk. Guests may then get errors for exactly those blocks.
+//! One combination can still destroy a last copy: a recovery of the metadata accepts a loss, and of the survivors only
+//! this disk has some write. Guests may then get errors for exactly those blocks.
 //!
 //! The operator also replaces the disk when its store fails, or when it has lost writes and either holds no replica or
 //! is the only spare for a group without a quorum. If the disk's damaged index or its replacement blocks a group, and

@@ -87,11 +87,11 @@ excuses! {
     };
     LAST_COPY_DAMAGED = Excuse {
         name: "last-copy-damaged",
-        what: "an I/O error for a block that is corrupted on the only replica that an accepted loss has left",
+        what: "an I/O error for a block whose newest write is on one survivor of an accepted loss, and is corrupted",
         when: "if no device had an intact copy then, until it is overwritten. It lasts in snapshots of that content",
         reason: Reason::Guide {
             page: "concepts/guarantees.md",
-            quote: "While any device has an intact copy of an acknowledged write",
+            quote: "A damaged block is never replaced with an older version.",
         },
     };
     OPERATOR_NEEDED = Excuse {

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use cairn_meta::state::model::Group;
 use cairn_proto::ids::{ChunkIndex, GroupId, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
@@ -84,9 +85,12 @@ impl World {
         self.excused.by(ONLY_REPLICA_DAMAGED, has_one_bad_copy) || self.has_harmed_only_copy(volume, blocks)
     }
 
-    /// Records the corrupted contents that have no copy left, because an accepted loss has reduced their group to the
-    /// faulty disk. It is too late for that when a guest reads them: the group may have been rebuilt by then. A rebuild
-    /// can take less than a second, so this runs after each step.
+    /// Records the corrupted contents that have no copy left, in the groups that consist of the survivors of an
+    /// accepted loss. Such a write may have been acknowledged together with a lost device, so no older content may
+    /// replace it.
+    ///
+    /// It is too late for that when a guest reads them: the group may have been rebuilt by then. A rebuild can take
+    /// less than a second, so this runs after each step.
     pub(super) fn record_last_copies(&mut self) {
         let applied = self.meta_states().map(|(applied, _)| applied).max().unwrap_or_default();
         let progress = (self.disks[usize::from(self.victim())].harmed.len(), applied);
@@ -95,8 +99,10 @@ impl World {
         }
         let Some(state) = self.newest_state() else { return };
         let faulty = self.setup.device(self.victim());
-        let mut groups = state.groups().iter();
-        if !groups.any(|(_, group)| group.origin.loss_accepted) {
+        // A single survivor is not marked for a comparison (rule FD21).
+        let has_only_survivors =
+            |group: &Group| group.origin.must_compare_all || (group.origin.loss_accepted && group.in_sync.len() == 1);
+        if !state.groups().values().any(has_only_survivors) {
             return;
         }
         let is_last_copy = |content: &&Content| {
@@ -104,8 +110,8 @@ impl World {
             state.groups().get(&id).is_some_and(|group| {
                 // The faulty disk counts too, because its copy may have been repaired.
                 let mut nodes = 0..self.options.nodes;
-                group.origin.loss_accepted
-                    && group.in_sync == [faulty]
+                has_only_survivors(group)
+                    && group.in_sync.contains(&faulty)
                     && !self.bad_disk.last_copies.contains(content)
                     && !nodes.any(|node| self.has_copy(node, id, content))
             })

@@ -6,6 +6,7 @@ use cairn_proto::ids::{DeviceUuid, GroupId};
 use super::tests::damage_index;
 use super::*;
 use crate::sim::beyond::tests::{check_rebuilt, declare_lost, replace_disks};
+use crate::sim::late_replica::tests::corrupt;
 use crate::sim::trace::Trace;
 
 const REPLICAS: u8 = 5;
@@ -94,4 +95,30 @@ fn unreadable_survivor_is_named_and_can_be_given_up_although_it_is_up() -> Resul
     loss.expect_advice(&format!("--lost {:.8}", device.to_string()))?;
     declare_lost(&mut loss.world, loss.group.volume, vec![device])?;
     check_rebuilt(loss.world, loss.group, REPLICAS.into())
+}
+
+#[test]
+fn write_corrupted_on_the_only_survivor_that_has_it_gives_an_error_and_no_older_data() -> Result<(), Violation> {
+    if !cairn_testkit::runs_long_tests() {
+        return Ok(());
+    }
+    let mut loss = Loss::new()?;
+    let world = &mut loss.world;
+    let mut survivors = world.in_sync_nodes(loss.group).unwrap().into_iter();
+    let faulty = survivors.find(|node| *node != loss.behind).unwrap();
+    // The checker allows corruption only on the node that `victim` derives from the seed.
+    world.options.rot = true;
+    while world.victim() != faulty {
+        world.options.seed += 1;
+    }
+    corrupt(world, faulty, loss.group);
+    world.start(Process::Node(loss.behind))?;
+    loss.accept()?;
+
+    let world = &mut loss.world;
+    world.pass(Duration::from_secs(400))?;
+    world.read_everything()?;
+    assert!(world.errors.contains_key("Damaged"), "{:?}", world.errors);
+    let group_of = |_, block| world.group_at(0, block).index.0;
+    world.history.check(&group_of).map(drop)
 }

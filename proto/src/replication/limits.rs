@@ -288,8 +288,9 @@ pub(super) const UNDECIDED_DAMAGE_MAX: usize = 1024;
 /// Maximum number of write-backs for which a group remembers the version that they have replaced (rule FD9).
 pub(crate) const WRITE_BACK_BASES_MAX: usize = 1024;
 
-/// Minimum time between two attempts to serve a waiting read from devices that are not in sync (rule FD18).
-pub(super) const FALLBACK_READ_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two attempts to serve a read that waits for a damaged block: from the members that have
+/// reported the damage (rule FD7), or from devices that are not in sync (rule FD18).
+pub(super) const DAMAGED_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after which a group reports that it waits for a device (rule FD8).
 pub(super) const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);

@@ -19,7 +19,7 @@ use crate::message::{Blocks, Message, Read, ReadResponse};
 use crate::planted::Planted;
 use crate::replication::api::{Outcome, ReadOutcome};
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::FALLBACK_READ_INTERVAL;
+use crate::replication::limits::DAMAGED_READ_RETRY_INTERVAL;
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -77,7 +77,7 @@ impl Group {
                 state.fallback = Fallback::Failed(cx.now);
                 false
             }
-            Fallback::Failed(at) if cx.now < *at + FALLBACK_READ_INTERVAL => false,
+            Fallback::Failed(at) if cx.now < *at + DAMAGED_READ_RETRY_INTERVAL => false,
             Fallback::Failed(_) => {
                 self.start_fallback(cx, read, true);
                 false
@@ -133,14 +133,6 @@ impl Group {
         });
         self.send(cx, others, Class::Guest, from_own_head, query);
         true
-    }
-
-    /// Lets each read try its fallback again before it fails, because it no longer depends on the devices of a wait that
-    /// has ended.
-    pub(super) fn reset_fallbacks(&mut self) {
-        for state in self.io.reads.values_mut() {
-            state.fallback = Fallback::NotTried;
-        }
     }
 
     /// Returns true if `query` is a fallback read that went to a device which need not have a replica of the group.

@@ -23,7 +23,7 @@ use crate::planted::Planted;
 use crate::replication::api::{BlockChange, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::{BLOCKED_READ_TIMEOUT, STALL_MIN};
+use crate::replication::limits::{BLOCKED_READ_TIMEOUT, DAMAGED_READ_RETRY_INTERVAL, STALL_MIN};
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -38,8 +38,11 @@ pub(super) struct ReadState {
     pub(super) queried: SlotMask,
     /// Members that were tried and did not return good data for the entire range.
     pub(super) tried: SlotMask,
-    /// Members that have a damaged block in the range. Unlike other tried members, they are not retried later.
+    /// Members that have reported a damaged block in the range. They are asked again only while the read has no other
+    /// source.
     pub(super) damaged: SlotMask,
+    /// Earliest time at which the members in `damaged` are asked again.
+    reread_at: Time,
     /// Time at which this read was started, not counting any wait for the group's replica comparison.
     pub(super) submitted_at: Time,
     /// Number of responses with a wrong checksum on blocks that the member reported as good (rule 39).
@@ -84,6 +87,7 @@ impl ReadState {
             queried: SlotMask::NONE,
             tried: SlotMask::NONE,
             damaged: SlotMask::NONE,
+            reread_at: now,
             checksum_errors: 0,
             submitted_at: now,
             sent_at: now,
@@ -109,6 +113,12 @@ impl ReadState {
             true => 1,
             false => self.range.count(),
         }
+    }
+
+    /// Records that the member in `slot` can't read a block of the range.
+    fn note_damaged_member(&mut self, slot: Slot, now: Time) {
+        self.damaged.insert(slot);
+        self.reread_at = now + DAMAGED_READ_RETRY_INTERVAL;
     }
 
     /// Returns true if the read is known to need a lost block, one that no replica can read. For a block lost in a
@@ -405,7 +415,9 @@ impl Group {
             return self.arm_retry(cx);
         }
         let state = self.io.reads.get_mut(&read).expect("it was there");
-        state.is_blocked_by_damage = is_unreadable || !state.damaged.is_empty() && state.queried.is_empty();
+        // A retry on a damaged member may take seconds, and must not restart the timeout of the wait.
+        let has_other_source = !state.queried.minus(state.damaged).is_empty();
+        state.is_blocked_by_damage = is_unreadable || !state.damaged.is_empty() && !has_other_source;
         if is_lost && !away.minus(state.damaged).is_empty() || is_unreadable && !may_come.is_empty() {
             coverage::hit_if(!may_come.is_empty(), Mark::DamagedReadWaits);
             // No event wakes the read when the member is given up on, so use a timer.
@@ -418,6 +430,10 @@ impl Group {
             return self.finish_read(cx, read);
         }
         self.io.reads_wait |= state.queried.is_empty();
+        if state.is_blocked_by_damage {
+            let retry_at = state.reread_at.max(cx.now + cx.limits.retry_pause);
+            cx.timers.set_if_earlier(Timer::Group(self.index), retry_at);
+        }
     }
 
     /// Iterates over the ranges of the reads that wait because no available member can read one of their blocks.
@@ -635,14 +651,12 @@ impl Group {
                 good[i] = Some((*block, content));
             }
         }
-        if !bad.is_empty() {
-            state.tried.insert(slot);
-        }
-        if part.is_none() {
-            state.damaged.insert(slot);
-        }
         if good.iter().any(Option::is_none) {
+            if part.is_none() {
+                state.note_damaged_member(slot, cx.now);
+            }
             if !bad.is_empty() {
+                state.tried.insert(slot);
                 // A member that held only part of the range may have more of it later.
                 self.arm_retry(cx);
             } else if !state.queried.is_empty() {
@@ -734,7 +748,7 @@ impl Group {
             ReadFailure::RetryLater => state.tried.insert(slot),
             ReadFailure::Unreadable => {
                 state.tried.insert(slot);
-                state.damaged.insert(slot);
+                state.note_damaged_member(slot, cx.now);
             }
         }
         if let Some(lists) = &mut state.status {
@@ -748,15 +762,26 @@ impl Group {
         }
     }
 
-    /// Retries the reads that have no request in flight, including on members that failed earlier, except those with
-    /// damaged blocks.
+    /// Retries the reads that have no request in flight, including on members that failed earlier. Members with damaged
+    /// blocks are asked at longer intervals, and only for a read that is blocked: their error may be transient (rule
+    /// FD7).
     pub(super) fn retry_reads(&mut self, cx: &mut Context) {
-        for state in self.io.reads.values_mut() {
-            if state.queried.is_empty() {
-                state.tried = state.damaged;
+        for state in self.io.reads.values_mut().filter(|state| state.queried.is_empty()) {
+            state.tried = state.damaged;
+            if state.is_blocked_by_damage && cx.now >= state.reread_at {
+                state.tried = SlotMask::NONE;
+                state.reread_at = cx.now + DAMAGED_READ_RETRY_INTERVAL;
             }
         }
         self.send_idle_reads(cx);
+    }
+
+    /// Lets each read try all its sources once more before it fails, because the wait for other devices has ended.
+    pub(super) fn retry_reads_after_wait(&mut self, cx: &mut Context) {
+        for state in self.io.reads.values_mut() {
+            (state.fallback, state.reread_at) = (Fallback::NotTried, cx.now);
+        }
+        self.retry_reads(cx);
     }
 
     /// Completes a read that has its result, if a quorum has confirmed that no other client has taken over the volume.

@@ -218,10 +218,7 @@ impl Group {
         self.wait.ended_at = cx.now;
         self.has_dropped_writes |= cause != WaitCause::DamagedBlocks;
         match cause {
-            WaitCause::DamagedBlocks => {
-                self.reset_fallbacks();
-                self.retry_reads(cx);
-            }
+            WaitCause::DamagedBlocks => self.retry_reads_after_wait(cx),
             WaitCause::NewerReplica => {}
             // The next attachment takes the only member as it is, and has nothing cached of the lost writes.
             WaitCause::LostCommits if self.phase.is_serving() => {

@@ -796,6 +796,52 @@ fn read_of_a_block_damaged_on_the_only_member_waits_until_the_former_member_is_a
     assert!(!world.results.contains_key("damaged"));
 }
 
+/// Returns a world in which a read waits for the ejected b, because a has reported the block as damaged.
+fn single_replica_with_waiting_read() -> World {
+    let mut world = single_replica_with(true);
+    world.may_be_lost = true;
+    world.rot(A, BLOCK);
+    assert!(!read_ends(&mut world, 0, BLOCK));
+    assert_eq!(world.run_until_wait(0).awaited, [world.devices[B].id]);
+    // A retry that is in flight would read what the test does next.
+    while world.deliver_any() {}
+    world
+}
+
+#[test]
+fn waiting_read_succeeds_when_the_read_error_of_the_only_member_passes() {
+    let mut world = single_replica_with_waiting_read();
+    world.mend(A, BLOCK);
+    run_for(&mut world, Duration::from_secs(2));
+    assert!(world.is_idle(0));
+    assert!(!world.results.contains_key("damaged"));
+    assert_eq!(world.wait(0), None);
+}
+
+#[test]
+fn waiting_read_asks_the_only_member_again_before_it_fails() {
+    for is_mended in [true, false] {
+        let mut world = single_replica_with_waiting_read();
+        if is_mended {
+            world.mend(A, BLOCK);
+        }
+        world.end_wait(0);
+        world.run_until("read", |world| world.is_idle(0));
+        assert_eq!(world.results.contains_key("damaged"), !is_mended);
+    }
+}
+
+#[test]
+fn slow_retry_of_a_waiting_read_does_not_restart_its_wait() {
+    let mut world = single_replica_with_waiting_read();
+    let before = world.run_until_wait(0);
+    world.catch(0, [A], |message| matches!(message, Message::Read(_)));
+    run_for(&mut world, usual().hedge_max * 2);
+    let after = world.wait(0).expect("the read still waits");
+    assert_eq!(after.number, before.number);
+    assert!(after.waited > before.waited);
+}
+
 #[test]
 fn block_damaged_on_the_only_replica_is_read_from_the_destination_of_its_move() {
     let mut world = single_replica();

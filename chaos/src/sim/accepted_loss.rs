@@ -1,18 +1,19 @@
 //! Simulates the operator who runs `cairn volume adopt --accept-loss` when a group waits for data that no device can
-//! supply any more (rule FD8).
+//! supply any more (rule FD8), or for a survivor of an earlier loss that has been destroyed since (rule FD21).
 //!
 //! An accepted loss excuses no stale read: the history is checked as in any other seed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_meta::state::command::AbandonReplicas;
 use cairn_meta::state::events::EventDetails;
 use cairn_meta::state::replicas::waits::{WaitEnd, WaitKind};
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::time::Time;
 
 use super::actors::{Actor, Input, operator};
-use super::excuses::{LATE_WRITES_DISMISSED, OPERATOR_NEEDED};
+use super::excuses::{LATE_WRITES_DISMISSED, OPERATOR_NEEDED, SURVIVOR_DESTROYED};
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::Violation;
@@ -57,7 +58,52 @@ impl World {
                 self.deliver(Process::Operator, Input::Operator(request))?;
             }
         }
+        self.give_up_destroyed_survivors()
+    }
+
+    /// Lets the operator declare the destroyed survivors lost (rule FD19). The metadata servers refuse that until they
+    /// have noticed the loss, so each poll repeats the request.
+    fn give_up_destroyed_survivors(&mut self) -> Result<(), Violation> {
+        for (volume, lost) in self.destroyed_survivors() {
+            self.excused.by(SURVIVOR_DESTROYED, true);
+            let command = AbandonReplicas {
+                volume,
+                lost: Vec::from_iter(lost),
+                rejecting: Vec::new(),
+            };
+            self.note(format_args!("the operator declares survivors lost: {command:?}"));
+            self.devices.note_evicted(volume);
+            let request = operator::OperatorRequest::Try(Box::new(command.into()));
+            self.deliver(Process::Operator, Input::Operator(request))?;
+        }
         Ok(())
+    }
+
+    /// Returns the destroyed members of each volume's groups that need all their members for a comparison, and have one
+    /// left. Leaves out the volumes with a group that is [beyond help](Self::beyond_help), whose remaining members may
+    /// lack writes. Empty while a metadata server is down.
+    fn destroyed_survivors(&self) -> BTreeMap<VolumeId, BTreeSet<DeviceUuid>> {
+        let mut destroyed: BTreeMap<VolumeId, BTreeSet<DeviceUuid>> = BTreeMap::new();
+        for (id, group) in self.newest_groups().unwrap_or_default() {
+            if !group.origin.must_compare_all || group.in_sync.iter().all(|member| self.is_destroyed(member)) {
+                continue;
+            }
+            for member in group.in_sync.iter().filter(|member| self.is_destroyed(member)) {
+                destroyed.entry(id.volume).or_default().insert(member.uuid);
+            }
+        }
+        if !destroyed.is_empty() {
+            for group in self.beyond_help().keys() {
+                destroyed.remove(&group.volume);
+            }
+        }
+        destroyed
+    }
+
+    /// Whether `device` was wiped or replaced, or is in a node that never returns.
+    fn is_destroyed(&self, device: &DeviceId) -> bool {
+        let node = self.setup.node_of(device);
+        node.is_none_or(|node| self.losses.gone.contains(&node))
     }
 
     /// Whether `wait` is for lost commits, so that only an operator can end it, and each device that it waits for is
@@ -65,8 +111,7 @@ impl World {
     fn is_futile(&self, wait: &WaitEnd) -> bool {
         let is_gone_or_faulty = |device: &DeviceId| {
             let is_faulty = |node: u8| self.disks[usize::from(node)].may_have_lost_commits;
-            let node = self.setup.node_of(device);
-            node.is_none_or(|node| self.losses.gone.contains(&node) || is_faulty(node))
+            self.is_destroyed(device) || self.setup.node_of(device).is_some_and(is_faulty)
         };
         let group = self.newest_state().and_then(|state| state.groups().get(&wait.group));
         let group = group.filter(|it| matches!(&it.in_sync[..], [only] if is_gone_or_faulty(only)));

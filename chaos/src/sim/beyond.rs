@@ -273,9 +273,9 @@ pub(super) mod tests {
         check_rebuilt(world, group, 3)
     }
 
-    /// Abandons three of five replicas, and stops a survivor before a holder has compared it. Returns whether it is
-    /// still in sync when all timeouts have passed.
-    fn is_failed_survivor_awaited(planted: Planted) -> Result<bool, Violation> {
+    /// Abandons three of five replicas, and stops a survivor before a holder has compared it. Returns its group and its
+    /// node.
+    fn cluster_with_failed_survivor(planted: Planted) -> Result<(World, GroupId, u8), Violation> {
         let mut world = written_cluster_with(5, planted, |it| it.volumes[0].allow_single_replica = true)?;
         let group = world.group_at(0, world.options.volumes[0].regions[0].0);
         let [late, _, destroyed @ ..]: [u8; 5] = world.in_sync_nodes(group).unwrap().try_into().unwrap();
@@ -285,6 +285,12 @@ pub(super) mod tests {
 
         world.kill(Process::Node(late), true);
         declare_lost(&mut world, group.volume, lost)?;
+        Ok((world, group, late))
+    }
+
+    /// Returns whether a survivor that has failed before its comparison is still in sync when all timeouts have passed.
+    fn is_failed_survivor_awaited(planted: Planted) -> Result<bool, Violation> {
+        let (mut world, group, late) = cluster_with_failed_survivor(planted)?;
         world.pass(Duration::from_secs(300))?;
         let members = world.in_sync_nodes(group).unwrap();
         if !members.contains(&late) {
@@ -305,6 +311,18 @@ pub(super) mod tests {
         assert!(is_failed_survivor_awaited(Planted::Nothing)?);
         assert_eq!(is_failed_survivor_awaited(Planted::SurvivorNotAwaited)?, !BUILT_IN);
         Ok(())
+    }
+
+    #[test]
+    fn survivor_that_is_destroyed_before_it_was_compared_is_given_up_by_the_operator() -> Result<(), Violation> {
+        if !cairn_testkit::runs_long_tests() {
+            return Ok(());
+        }
+        let (mut world, group, late) = cluster_with_failed_survivor(Planted::Nothing)?;
+        world.pass(Duration::from_secs(60))?;
+        assert!(world.newest_groups().unwrap()[&group].origin.must_compare_all);
+        replace_disks(&mut world, &[late])?;
+        check_rebuilt(world, group, 5)
     }
 
     /// Checks that `group` regains `replicas` members without an operator, and has all its data.

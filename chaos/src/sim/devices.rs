@@ -132,6 +132,11 @@ impl Devices {
         self.evicted.contains(&volume)
     }
 
+    /// Records that the operator has asked to take `volume` from its guest.
+    pub(super) fn note_evicted(&mut self, volume: VolumeId) {
+        self.evicted.insert(volume);
+    }
+
     fn add(&mut self, guest: usize, is_forced: bool, family: Option<usize>, source: Option<usize>) {
         let plug = if is_forced { PlugPolicy::Forced } else { PlugPolicy::New };
         self.all.insert(
@@ -321,7 +326,7 @@ impl World {
                 0 => {
                     let seen = self.devices.seen.get(&named.volume);
                     let turn = seen.map(|seen| seen.record.turn).unwrap_or_default();
-                    self.devices.evicted.insert(named.volume);
+                    self.devices.note_evicted(named.volume);
                     self.count_device("device-evicted");
                     self.try_command(
                         EvictVolume {

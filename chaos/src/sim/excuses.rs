@@ -103,6 +103,15 @@ excuses! {
             quote: "only with `cairn volume adopt VOLUME --accept-loss`",
         },
     };
+    SURVIVOR_DESTROYED = Excuse {
+        name: "survivor-destroyed",
+        what: "a wait for a survivor of an accepted loss that is destroyed before it was compared. No stale read",
+        when: "until the operator declares that device lost too, which fences the guest",
+        reason: Reason::Guide {
+            page: "operate/replace-disk.md",
+            quote: "If one of them fails or is unreadable before that, repeat the command for it.",
+        },
+    };
     LATE_WRITES_DISMISSED = Excuse {
         name: "late-writes-dismissed",
         what: "a report of saved writes, or after a loss of commits of a kept replica. No stale read",

@@ -365,7 +365,7 @@ impl World {
     }
 
     /// Returns the nodes of the in-sync members of `group` that are not lost.
-    fn present_members(&self, group: &Group) -> Vec<u8> {
+    pub(super) fn present_members(&self, group: &Group) -> Vec<u8> {
         let nodes = group.in_sync.iter().filter_map(|it| self.setup.node_of(it));
         Vec::from_iter(nodes.filter(|node| !self.losses.holds(Process::Node(*node))))
     }

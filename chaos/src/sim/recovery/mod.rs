@@ -46,7 +46,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT_BOUND: Duration = Duration::from_secs(300);
 /// If a new volume could not be placed for this long, the operator cancels all drains to make nodes available.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
-/// Time after which the operator brings back or replaces missing nodes, if a new volume is still refused.
+/// Time after which the operator brings back or replaces missing nodes, if a new volume is refused or unavailable.
 const ADD_NODES_AFTER: Duration = Duration::from_secs(120);
 /// Once the operator has waited this long for a step of the recovery, all full devices get free space again.
 const FREE_AFTER: Duration = Duration::from_secs(10);
@@ -647,6 +647,9 @@ impl World {
                 self.switch_nodes_on();
                 self.replace_lost_nodes();
             }
+            if waited > ADD_NODES_AFTER && self.is_new_volume_unavailable() {
+                self.switch_nodes_on();
+            }
             if waited > FREE_AFTER {
                 self.free_all();
             }
@@ -655,6 +658,18 @@ impl World {
         self.recoveries.is_calm = false;
         self.note(format_args!("{what}"));
         Ok(())
+    }
+
+    /// Whether a volume was never used, and has a group with too few members present for an attachment. It was then
+    /// placed on nodes whose absence the leader had not noticed yet.
+    fn is_new_volume_unavailable(&self) -> bool {
+        let Some(state) = self.newest_state() else { return false };
+        let mut unused = (0..self.volumes.len()).filter(|index| !self.was_used_after(*index, Generation::NONE));
+        unused.any(|index| {
+            let created = &self.volumes[index].created;
+            let mut groups = state.groups_of(created.id);
+            groups.any(|(_, group)| self.present_members(group).len() < group.seal_quorum(&created.volume))
+        })
     }
 
     fn work_up_to(&mut self, most_ms: u64) -> Result<(), Violation> {

@@ -35,6 +35,10 @@ fn freed_space_is_discarded_on_a_block_device_and_stays_reserved_in_a_file() {
     let options = DevOptions::new(cairn()).volumes(&[]).device_size("512M");
     let mut dev = start_with(options.args(&["--metas", "1", "--nodes", "3"]));
     ends(&dev, 0, "volume create v 128M --write-quorum 3");
+    // The loop device is another medium than the files, so its replicas would be reported as misplaced.
+    let device = &json(&dev, &["node", "show", "node-1"])["devices"][0];
+    let uuid = device["uuid"].as_str().unwrap();
+    ends(&dev, 0, &format!("device set {uuid} --medium file"));
     let line = dev.kill("node-1");
     let path = device_file(&dev, "node-1");
     let backing = path.with_extension("backing");

@@ -78,6 +78,8 @@ fn an_operator_finds_volumes_without_a_backup_and_restores_backups() {
     browser.sees(".banners", &format!("Done: cairn backup restore db@{first} old"));
     assert_restored(dev, "old", 1);
 
+    // The page is about to show the new volume, which would move the link between the browser's aim and its click.
+    browser.click("Backups");
     browser.click_in_row("db", "List backups");
     browser.click_in_row(&first, "Overwrite volume");
     browser.screenshots("overwrite");

@@ -18,6 +18,7 @@ pub mod identity;
 pub mod ids;
 pub mod incarnation;
 pub mod keys;
+pub mod lane;
 pub mod layout;
 pub mod level;
 pub mod limits;

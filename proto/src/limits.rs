@@ -103,6 +103,9 @@ pub const CHANNELS_MAX: usize = 256;
 /// Flow-control window of a channel (the session with one device on a shared connection). A client starts no new frame
 /// while this many bytes await credit from the device.
 pub const CHANNEL_WINDOW_BYTES: usize = 2 << 20;
+/// Bytes of block data from which a frame takes the bulk lane. Encrypting that much takes longer than waking another
+/// thread.
+pub const BULK_BYTES_MIN: usize = 64 << 10;
 /// Flow-control cost of a frame in addition to its length, covering the memory of its decoded form.
 pub const FRAME_OVERHEAD_BYTES: usize = 512;
 

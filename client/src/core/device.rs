@@ -7,7 +7,7 @@ use cairn_proto::collections::Map;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Correlation, DeviceId};
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::message::{DeviceStart, Envelope, Hello, Message, PeerLimits, WriteData, features};
+use cairn_proto::message::{DeviceStart, Envelope, Hello, Message, PeerLimits, features};
 use cairn_proto::replication::{self, RequestId, ResponseTimes};
 use cairn_proto::time::Time;
 
@@ -214,7 +214,7 @@ impl Device {
         envelope: &Envelope,
     ) -> Option<ConnId> {
         let Link::Up { conn } = self.link else { return None };
-        if self.queue.is_empty() && self.has_room(data_bytes(&envelope.message)) {
+        if self.queue.is_empty() && self.has_room(envelope.message.data_bytes() as u64) {
             self.track_request(now, requester, envelope);
             return Some(conn);
         }
@@ -225,7 +225,7 @@ impl Device {
     /// Dequeues the next request, if flow control now allows sending it.
     pub(super) fn next_queued(&mut self, now: Time) -> Option<Envelope> {
         let (_, envelope) = self.queue.front()?;
-        if !self.has_room(data_bytes(&envelope.message)) {
+        if !self.has_room(envelope.message.data_bytes() as u64) {
             return None;
         }
         let (requester, envelope) = self.queue.pop_front()?;
@@ -239,7 +239,7 @@ impl Device {
     }
 
     fn track_request(&mut self, now: Time, requester: Option<(VolumeHandle, RequestId)>, envelope: &Envelope) {
-        let bytes = data_bytes(&envelope.message);
+        let bytes = envelope.message.data_bytes() as u64;
         let before = self.in_flight.insert(
             envelope.correlation,
             InFlight {
@@ -308,18 +308,6 @@ impl Device {
     /// Returns the number of requests in flight and the number of queued requests.
     pub(super) fn load(&self) -> (usize, usize) {
         (self.in_flight.len(), self.queue.len())
-    }
-}
-
-/// Returns the size of a message's data payload, in bytes.
-fn data_bytes(message: &Message) -> u64 {
-    match message {
-        Message::Write(write) => match &write.data {
-            WriteData::Data { bytes, .. } => bytes.len() as u64,
-            WriteData::Zero | WriteData::Discard => 0,
-        },
-        Message::Copy(copy) => copy.bytes.len() as u64,
-        _ => 0,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Messages about the channels of a shared connection. Only the I/O drivers handle them; the state machines never see
-//! them. See DESIGN.md, "Channels" and "Dedicated connections".
+//! Messages about the paths that a session's frames take. Only the I/O drivers handle them; the state machines never
+//! see them. See DESIGN.md, "Channels", "Dedicated connections" and "The bulk lane".
 
 use bytes::Bytes;
 
@@ -29,7 +29,7 @@ impl Credit {
     }
 }
 
-/// The permission to open one dedicated connection for an existing session with a device.
+/// The permission to open one dedicated connection, or the bulk lane, for an existing session with a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ticket {
     /// The device that has issued the ticket.
@@ -51,5 +51,24 @@ impl Ticket {
             device: DeviceUuid(reader.array()?),
             nonce: reader.array()?,
         })
+    }
+}
+
+/// An ordering constraint between the two lanes of a session; see [`crate::lane`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct After {
+    /// The number of frames of the other lane that the device must have handled before it continues with this one.
+    pub frames: u64,
+}
+
+impl After {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
+        out.put_u64(self.frames);
+        DataPart::new()
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<After, DecodeError> {
+        no_data(&data)?;
+        Ok(After { frames: reader.u64()? })
     }
 }

@@ -18,7 +18,7 @@ mod views;
 mod write;
 
 use bytes::Bytes;
-pub use channel::{Credit, Ticket};
+pub use channel::{After, Credit, Ticket};
 pub use collect::{Collect, Collected};
 pub use copy::{Copy, CopySource};
 pub use copy_hole::CopyHole;
@@ -116,7 +116,7 @@ messages! {
     Echoed(Padding) = 0x09,
     /// Invites the client to move this channel's session to a dedicated connection. The client may ignore it.
     Invite(Ticket) = 0x0a,
-    /// The client's first frame on a dedicated connection.
+    /// The client's first frame on a dedicated connection, or on the channel of a bulk lane.
     Accept(Ticket) = 0x0b,
     /// The sender's last frame before its session continues on the other path: on the dedicated connection if this
     /// frame is on the channel, and the other way round.
@@ -177,6 +177,16 @@ messages! {
     ReadSnapshot(ReadSnapshot) = 0x2a,
     /// Request to list the blocks that are visible in a snapshot, each with the version of the write that produced it.
     CollectSnapshot(CollectSnapshot) = 0x2b,
+    /// The first frame of a bulk connection. The node passes the connection to one of its bulk threads.
+    Bulk(Empty) = 0x30,
+    /// Asks the device for a bulk lane for this session.
+    LaneRequest(Empty) = 0x31,
+    /// The device's reaction to `LaneRequest`: the ticket with which the client opens the lane.
+    LaneOffer(Ticket) = 0x32,
+    /// Says on a new bulk lane that the sender is ready to receive there. The device sends it first.
+    LaneReady(Empty) = 0x33,
+    /// Holds back the later frames of this lane until the device has handled earlier ones of the session's other lane.
+    After(After) = 0x34,
     /// The message of [`Level::TEST_ONLY`]. A client sends it after the hellos; there is no response.
     TestOnly(Empty) = 0x3e,
     /// Error response to any request.
@@ -219,6 +229,21 @@ impl Message {
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
             M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) | M::Stopping(_) => false,
+            M::Bulk(_) | M::LaneRequest(_) | M::LaneOffer(_) | M::LaneReady(_) | M::After(_) => false,
+        }
+    }
+
+    /// Returns the number of bytes of block data in the message.
+    #[inline]
+    pub fn data_bytes(&self) -> usize {
+        match self {
+            Message::Write(Write {
+                data: WriteData::Data { bytes, .. },
+                ..
+            }) => bytes.len(),
+            Message::Copy(copy) => copy.bytes.len(),
+            Message::ReadAnswer(response) => response.bytes.iter().map(Bytes::len).sum(),
+            _ => 0,
         }
     }
 

@@ -590,14 +590,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     fn handle_request(&mut self, conn: ConnId, envelope: Envelope) {
-        let bytes = match &envelope.message {
-            Message::Write(write) => match &write.data {
-                cairn_proto::message::WriteData::Data { bytes, .. } => bytes.len() as u64,
-                _ => 0,
-            },
-            Message::Copy(copy) => copy.bytes.len() as u64,
-            _ => 0,
-        };
+        let bytes = envelope.message.data_bytes() as u64;
         let limits = &self.config.limits;
         let connection = self.connections.get_mut(&conn).expect("it was looked up before");
         let request = Request {

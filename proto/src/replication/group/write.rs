@@ -251,11 +251,14 @@ impl Group {
         let bytes = write.bytes;
         let acknowledged = write.acknowledged;
         let replica = &self.replicas[slot];
-        if !acknowledged && !replica.is_complete() && !replica.holds(layer, range) {
+        let has_unsent = !write.unsent.is_empty();
+        let has_missed = !acknowledged && !replica.is_complete() && !replica.holds(layer, range);
+        if has_missed || (!acknowledged && self.has_passed_write(seq, slot, range)) {
+            let write = self.io.writes.get_mut(&seq).expect("it was there");
             write.hides_missed_write.insert(slot);
         }
         // The write may have been withheld from the other members until this recently full one accepted it.
-        if !write.unsent.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
+        if has_unsent && self.replicas[slot].health.full_until > Time::ZERO {
             self.send_write(cx, seq);
         }
         if acknowledged {
@@ -270,6 +273,15 @@ impl Group {
             self.touch(cx);
         }
         self.end_if_done(cx, seq);
+    }
+
+    /// Returns true if write `seq` of the blocks `range` is durable on the member in `slot` before an acknowledged
+    /// write that it overlaps (rule BL1). The member will report the older write as durable without storing these
+    /// blocks. It does so after the newer one, and both responses keep their order.
+    fn has_passed_write(&self, seq: u64, slot: Slot, range: BlockRange) -> bool {
+        let mut older = self.io.writes.iter().take_while(|(other, _)| **other < seq);
+        let is_late = |write: &WriteState| write.acknowledged && write.pending.contains(slot);
+        self.replicas[slot].lag_ops > 0 && older.any(|(_, write)| is_late(write) && write.range.overlaps(&range))
     }
 
     /// Accounts for a member's response to a write, successful or not. If the member was behind and has now nearly

@@ -1202,6 +1202,27 @@ fn no_ejection_while_a_member_lacks_a_write_that_an_in_flight_write_overwrites()
     assert!(world.is_idle(0));
 }
 
+#[test]
+fn no_ejection_while_an_in_flight_write_has_passed_an_acknowledged_one_on_a_member() {
+    let mut world = written(Planted::Nothing);
+    assert!(world.submit(0, range(BLOCK, 1), true));
+    let late = world.holders[0].links[A].to_device.pop_back().unwrap();
+    assert!(matches!(late.1, Message::Write(_)));
+    world.run_until("b and c acknowledge", |world| world.is_idle(0));
+    world.crash(B);
+    assert!(world.submit(0, range(BLOCK, 1), true));
+    let _lost = world.catch(0, [C], |message| matches!(message, Message::Write(_)));
+    while world.deliver_to(0, A) {}
+    world.holders[0].links[A].to_device.push_back(late);
+    run_for(&mut world, usual().eject_after * 2);
+    assert!(!world.is_idle(0) && value(&world, A) != value(&world, C));
+    assert!(is_in_sync(&world, B));
+    world.disconnect(0, C);
+    world.connect(0, C);
+    world.run_until("b is ejected", |world| !is_in_sync(world, B));
+    assert!(world.is_idle(0));
+}
+
 /// Cuts the power of `d` while it stores a write of `block`, and starts it again.
 fn tear_write(world: &mut World, d: usize, block: u32) {
     assert!(world.submit(0, range(block, 1), true));

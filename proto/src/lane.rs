@@ -1,14 +1,15 @@
 //! The order of a session's requests on its two lanes. DESIGN.md, "The bulk lane", specifies the protocol.
 //!
 //! Each lane delivers its frames in order, but the lanes are independent of each other. That lets a small read pass a
-//! long write. Most other requests must not pass a write, and no write may pass them (rule BL1). For those the client's
-//! [`LaneSender`] inserts an [`After`], at which the device's [`LaneReceiver`] stops one lane until the other has caught
-//! up.
+//! long write. A seal, a join or a table of views must not pass a write, nor be passed (rule BL1). For those the
+//! client's [`LaneSender`] inserts an [`After`], at which the device's [`LaneReceiver`] stops one lane until the other
+//! has caught up.
 //!
 //! Both count only the frames that the state machines see, and begin at the session's `LaneRequest`.
 
 use crate::limits::BULK_BYTES_MIN;
 use crate::message::{After, Message};
+use crate::planted::Planted;
 
 /// One of the two ordered streams of frames between a client and a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,12 +53,13 @@ pub fn needs_bulk_lane(message: &Message) -> bool {
 fn is_ordered(message: &Message) -> bool {
     use Message as M;
     match message {
-        // The versions of blocks decide between these, and a holder reads no block whose write it awaits.
-        M::Write(_) | M::Copy(_) | M::Fetch(_) | M::Read(_) => false,
+        // The device itself runs these in any order. The versions of blocks decide between them, and a holder does not
+        // rely on a member for a block whose write it awaits.
+        M::Write(_) | M::Copy(_) | M::CopyHole(_) | M::Fetch(_) | M::Read(_) | M::Collect(_) => false,
         // These neither depend on a write in flight nor change how one is handled.
         M::Ping(_) | M::Echo(_) | M::Confirm(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) => false,
         M::Hello(_) | M::Incarnation(_) | M::Seal(_) | M::Describe(_) | M::Join(_) | M::Release(_) => true,
-        M::Views(_) | M::CopyHole(_) | M::Collect(_) | M::TestOnly(_) => true,
+        M::Views(_) | M::TestOnly(_) => true,
         // A client's state machine sends none of these.
         M::Credit(_) | M::Close(_) | M::Invite(_) | M::Accept(_) | M::Switch(_) | M::Bulk(_) => true,
         M::LaneRequest(_) | M::LaneOffer(_) | M::LaneReady(_) | M::After(_) | M::Pong(_) | M::Echoed(_) => true,
@@ -74,9 +76,18 @@ pub struct LaneSender {
     through_ordered: [u64; 2],
     /// The last `After` that was sent.
     announced: [u64; 2],
+    planted: Planted,
 }
 
 impl LaneSender {
+    /// Creates a sender that has the bug `planted`, if that is a bug of this type.
+    pub fn with_bug(planted: Planted) -> LaneSender {
+        LaneSender {
+            planted,
+            ..LaneSender::default()
+        }
+    }
+
     /// Counts `message`, which is about to be sent on `lane`. Returns the frame to send before it on the same lane, if
     /// one is needed.
     #[inline]
@@ -89,7 +100,7 @@ impl LaneSender {
         } else {
             self.through_ordered[other]
         };
-        (frames > self.announced[own]).then(|| {
+        (frames > self.announced[own] && !self.planted.is(Planted::AfterOmitted)).then(|| {
             self.announced[own] = frames;
             After { frames }
         })
@@ -111,8 +122,9 @@ impl LaneReceiver {
         self.awaited[lane as usize] > self.handled[lane.other() as usize]
     }
 
-    /// Takes note of the next frame of `lane`, which must not be blocked. Returns whether that frame is for the device's
-    /// state machine, which all but `After` are. Afterwards `lane` may be blocked, or the other one may be free again.
+    /// Takes note of the next frame of `lane`, which must not be blocked. Returns whether that frame is for the
+    /// device's state machine, which all but `After` are. Afterwards `lane` may be blocked, or the other one may be
+    /// free again.
     #[inline]
     pub fn receive(&mut self, lane: Lane, message: &Message) -> bool {
         debug_assert!(!self.is_blocked(lane), "{lane:?} must wait");

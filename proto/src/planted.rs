@@ -417,6 +417,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: writes made after a snapshot reach a device before it has learned of the snapshot, and are
     /// accepted, which overwrites the snapshot's data (rule V8).
     LateTable = ("late-table", "coordinator"),
+    /// Planted bug: a client sends no `After`, so any request can pass those on the session's other lane (rule BL1).
+    AfterOmitted = ("after-omitted", "client"),
     /// Planted bug: an attachment starts with the write quorum from the time at which the volume was opened (rule RC1).
     QuorumOfOpen = ("quorum-of-open", "coordinator"),
     /// Planted bug: during a change of the write quorum, the holder acknowledges under the lower one (rule RC2).

@@ -214,6 +214,7 @@ fn features_of(planted: Planted) -> &'static [Feature] {
         P::LastClaimWins | P::TwinForgotten | P::StaleCopyMoves => &[F::Twins],
         P::QuorumOfOpen | P::RaisedQuorumIgnored => &[F::ReplicaChanges],
         P::EarlyCommand => &[F::Upgrade],
+        P::AfterOmitted => &[F::Snapshots, F::BulkLane],
         P::IdlePathUnwatched
         | P::UnreachableKept
         | P::UnreachableSpareChosen
@@ -240,6 +241,7 @@ fn focus_of(planted: Planted) -> Option<Focus> {
         | P::AdmittedUnconfirmed
         | P::CopyAcrossMerge
         | P::LateTable
+        | P::AfterOmitted
         | P::EarlyProposal
         | P::HoldersOfOneLayer
         | P::ReusedNumber => Some(Focus::Merges),

@@ -69,6 +69,15 @@ impl Plan {
         }
     }
 
+    /// Discards a run of blocks.
+    pub fn discard(first_block: u64, blocks: u64) -> Plan {
+        Plan {
+            kind: OpKind::Zero,
+            how: How::Discard,
+            ..Plan::read(first_block, blocks)
+        }
+    }
+
     /// Returns the request for the client. A write has `scrambled` incompressible words in each sector.
     pub fn request(&self, volume: VolumeId, number: OpNumber, scrambled: u32) -> VolumeOp {
         let offset = self.sector * SECTOR_BYTES as u64;

@@ -31,6 +31,7 @@ mod health;
 mod initiators;
 pub mod inspect;
 pub mod keys;
+pub mod lanes;
 mod late_replica;
 mod loss;
 pub mod model_store;

@@ -6,6 +6,9 @@
 //! has vanished stays half-open until one side abandons it. If the bandwidth of
 //! either end is limited, a frame also waits for its turns on that interface: see `bandwidth`.
 //!
+//! In a seed with the feature `bulk-lane`, a client's connection stands for a session with two such streams in each
+//! direction: see `lanes`. It ends as soon as either of them does.
+//!
 //! Messages are used for Raft and the control plane, whose transport gives no guarantees that a receiver may rely on.
 //! They can be lost, duplicated and reordered.
 
@@ -13,10 +16,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use cairn_proto::frame::EncodedFrame;
+use cairn_proto::lane::Lane;
+use cairn_proto::message::Message;
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
 use super::bandwidth::{Interfaces, SEGMENT_BYTES};
+use super::lanes::{BulkLanes, NumberedFrame, SessionOrder};
 use super::process::Process;
 
 /// Offset of the type byte in a frame's header. The next three constants are the frame types that the network counts.
@@ -76,6 +82,8 @@ pub enum NetEvent<M> {
         link: Link,
         /// The end at which the item arrives.
         at: Side,
+        /// The lane that has carried the item.
+        lane: Lane,
     },
     /// A segment of the next frame in one direction of a connection has passed the interfaces of limited bandwidth.
     Transferred {
@@ -83,6 +91,13 @@ pub enum NetEvent<M> {
         link: Link,
         /// The end towards which the frame travels.
         at: Side,
+        /// The lane that carries the frame.
+        lane: Lane,
+    },
+    /// A device may handle another request that has arrived earlier, and has waited for the other lane.
+    Resume {
+        /// The connection.
+        link: Link,
     },
     /// A message has arrived.
     Message {
@@ -139,6 +154,8 @@ enum Item {
     /// The acceptance of the connection.
     Answer,
     Frame(EncodedFrame),
+    /// A frame of a connection that has both lanes.
+    Numbered(Box<NumberedFrame>),
     End,
     Refusal,
 }
@@ -162,10 +179,36 @@ struct Connection {
     ends: [Process; 2],
     /// For each end, whether its process still has the connection open.
     open: [bool; 2],
-    /// For each end, the items that travel towards it.
-    towards: [Direction; 2],
+    /// For each end and each lane, the items that travel towards that end.
+    towards: [[Direction; 2]; 2],
     /// Whether the connection delivers nothing any more, without notice to either end.
     silent: bool,
+    /// Whether the connection gets a bulk lane when the callee's first frame, its hello, has arrived.
+    awaits_bulk_lane: bool,
+    /// The order of the frames, once the connection has a bulk lane.
+    order: Option<Box<SessionOrder>>,
+}
+
+impl Connection {
+    fn lanes(&self) -> &'static [Lane] {
+        match self.order {
+            Some(_) => &[Lane::Main, Lane::Bulk],
+            None => &[Lane::Main],
+        }
+    }
+
+    /// Returns the bytes on their way to one end: those on both lanes, and the requests that wait behind an `After`.
+    fn queued_bytes(&self, towards: Side) -> usize {
+        let on_lanes: usize = self.towards[towards as usize].iter().map(|it| it.bytes).sum();
+        match &self.order {
+            Some(order) if towards == Side::Callee => on_lanes + order.waiting_bytes(),
+            _ => on_lanes,
+        }
+    }
+
+    fn direction(&mut self, towards: Side, lane: Lane) -> &mut Direction {
+        &mut self.towards[towards as usize][lane as usize]
+    }
 }
 
 /// The simulated network of one simulation. `M` is the type of its connectionless messages.
@@ -179,11 +222,13 @@ pub struct Network<M> {
     /// Extra delay of everything to or from a process.
     slow: BTreeMap<Process, Duration>,
     interfaces: Interfaces,
+    /// The behaviour of bulk lanes, in a seed that has them.
+    pub(super) bulk_lanes: Option<BulkLanes>,
     /// The pending requests of `strand_next`: each has the frame types that it matches, and the delay of the frame.
     stranding: Vec<(&'static [u8], Duration)>,
     up: BTreeSet<Process>,
     outbox: Vec<(Time, NetEvent<M>)>,
-    /// The most bytes that ever waited in one direction of one connection.
+    /// The most bytes that ever waited in one direction of one connection, on both of its lanes together.
     pub bytes_max: usize,
     /// Counts of the traffic and of the faults, for the report.
     pub counts: NetworkCounts,
@@ -239,6 +284,7 @@ impl<M: Clone> Network<M> {
             blocked: BTreeMap::new(),
             slow: BTreeMap::new(),
             interfaces: Interfaces::default(),
+            bulk_lanes: None,
             stranding: Vec::new(),
             up: BTreeSet::new(),
             outbox: Vec::new(),
@@ -293,7 +339,7 @@ impl<M: Clone> Network<M> {
             connection.silent = false;
             for side in [Side::Caller, Side::Callee] {
                 if self.links[&link].open[side as usize] {
-                    self.push(now, link, side, Item::End);
+                    self.push_end(now, link, side);
                 }
             }
         }
@@ -316,16 +362,25 @@ impl<M: Clone> Network<M> {
         let connection = Connection {
             ends: [from, to],
             open: [true, false],
-            towards: [Direction::default(), Direction::default()],
+            towards: Default::default(),
             silent: false,
+            awaits_bulk_lane: false,
+            order: None,
         };
         self.links.insert(link, connection);
-        self.push(now, link, Side::Callee, Item::Call);
+        self.push(now, link, Side::Callee, Lane::Main, Item::Call);
         link
     }
 
-    /// Sends a frame from one end. Nothing happens when that end is closed.
-    pub fn send(&mut self, now: Time, link: Link, from: Side, frame: EncodedFrame) {
+    /// Lets the new connection `link` get a bulk lane, if the seed has bulk lanes.
+    pub fn request_bulk_lane(&mut self, link: Link) {
+        if let Some(connection) = self.links.get_mut(&link) {
+            connection.awaits_bulk_lane = self.bulk_lanes.is_some();
+        }
+    }
+
+    /// Sends `frame`, the encoding of `message`, from one end. Nothing happens when that end is closed.
+    pub fn send(&mut self, now: Time, link: Link, from: Side, message: &Message, frame: EncodedFrame) {
         let open = self.links.get(&link).is_some_and(|c| c.open[from as usize]);
         if !open {
             return;
@@ -341,19 +396,43 @@ impl<M: Clone> Network<M> {
         } else {
             frame
         };
-        let Some(at) = self
-            .stranding
-            .iter()
-            .position(|(kinds, _)| kinds.contains(&frame.head[KIND_AT]))
-        else {
-            return self.push(now, link, from.other(), Item::Frame(frame));
+        let kind = frame.head[KIND_AT];
+        let (lane, item) = self.choose_lane(now, link, from, message, frame);
+        let Some(at) = self.stranding.iter().position(|(kinds, _)| kinds.contains(&kind)) else {
+            return self.push(now, link, from.other(), lane, item);
         };
-        let way = &mut self.links.get_mut(&link).expect("it is open").towards[from.other() as usize];
+        let connection = self.links.get_mut(&link).expect("it is open");
+        let way = connection.direction(from.other(), lane);
         let (_, span) = self.stranding.remove(at);
         way.last_arrival = way.last_arrival.max(now + span);
-        self.push(now, link, from.other(), Item::Frame(frame));
-        self.push(now, link, from, Item::End);
-        self.push(now + 2 * span, link, from.other(), Item::End);
+        self.push(now, link, from.other(), lane, item);
+        self.push_end(now, link, from);
+        self.push_end(now + 2 * span, link, from.other());
+    }
+
+    /// Returns the lane and the item for `frame`. Sends the `After` that must precede it there, if there is one.
+    fn choose_lane(
+        &mut self,
+        now: Time,
+        link: Link,
+        from: Side,
+        message: &Message,
+        frame: EncodedFrame,
+    ) -> (Lane, Item) {
+        let connection = self.links.get_mut(&link).expect("it is open");
+        let (Some(bulk_lanes), Some(order)) = (&mut self.bulk_lanes, &mut connection.order) else {
+            return (Lane::Main, Item::Frame(frame));
+        };
+        let lane = bulk_lanes.lane_of(message);
+        let after = match from {
+            Side::Caller => order.send_request(lane, message),
+            Side::Callee => None,
+        };
+        let frame = order.number(message, frame);
+        if let Some(after) = after {
+            self.push(now, link, from.other(), lane, Item::Numbered(Box::new(after)));
+        }
+        (lane, Item::Numbered(Box::new(frame)))
     }
 
     /// Strands the next frame whose type is in `kinds`: its sender sees the connection close at once, but the frame
@@ -368,7 +447,8 @@ impl<M: Clone> Network<M> {
         self.stranding.iter().any(|(other, _)| *other == kinds)
     }
 
-    /// Closes one end of a connection. The other end learns of that after all frames that were sent before.
+    /// Closes one end of a connection. The other end learns of that after all frames that were sent before, or after
+    /// those of the faster lane.
     pub fn close(&mut self, now: Time, link: Link, from: Side) {
         let Some(connection) = self.links.get_mut(&link) else {
             return;
@@ -377,10 +457,11 @@ impl<M: Clone> Network<M> {
             return;
         }
         // The frames in flight towards the closed end are dropped.
-        let here = &mut connection.towards[from as usize];
-        here.queue.clear();
-        here.bytes = 0;
-        self.push(now, link, from.other(), Item::End);
+        for here in &mut connection.towards[from as usize] {
+            here.queue.clear();
+            here.bytes = 0;
+        }
+        self.push_end(now, link, from.other());
         self.forget_closed();
     }
 
@@ -390,19 +471,22 @@ impl<M: Clone> Network<M> {
             let Some(connection) = self.links.get_mut(&link) else {
                 return;
             };
-            let direction = &mut connection.towards[side as usize];
-            let established = direction
+            let established = connection
+                .direction(side, Lane::Main)
                 .queue
                 .iter()
                 .all(|item| !matches!(item, Item::Call | Item::Answer));
             if !established {
                 return;
             }
-            // A random number of the frames in flight still arrive before the reset.
-            let kept = self.rng.index(direction.queue.len() + 1);
-            direction.queue.truncate(kept);
-            direction.bytes = direction.queue.iter().map(item_bytes).sum();
-            self.push(now, link, side, Item::End);
+            // A random number of each lane's frames in flight still arrive before the reset.
+            for &lane in connection.lanes() {
+                let direction = connection.direction(side, lane);
+                let kept = self.rng.index(direction.queue.len() + 1);
+                direction.queue.truncate(kept);
+                direction.bytes = direction.queue.iter().map(item_bytes).sum();
+            }
+            self.push_end(now, link, side);
         }
     }
 
@@ -432,7 +516,7 @@ impl<M: Clone> Network<M> {
         for link in silent {
             self.links.get_mut(&link).expect("listed above").silent = false;
             for side in [Side::Caller, Side::Callee] {
-                self.push(now, link, side, Item::End);
+                self.push_end(now, link, side);
             }
         }
     }
@@ -455,13 +539,12 @@ impl<M: Clone> Network<M> {
     }
 
     fn delay(&mut self, from: Process, to: Process) -> Duration {
-        let extra = self
-            .slow
-            .get(&from)
-            .max(self.slow.get(&to))
-            .copied()
-            .unwrap_or_default();
-        self.rng.spread(self.options.delay) + extra
+        self.rng.spread(self.options.delay) + self.extra_delay(from, to)
+    }
+
+    fn extra_delay(&self, from: Process, to: Process) -> Duration {
+        let extra = self.slow.get(&from).max(self.slow.get(&to));
+        extra.copied().unwrap_or_default()
     }
 
     /// Blocks or unblocks the direction from `from` to `to`. Several faults may block the same direction.
@@ -487,6 +570,9 @@ impl<M: Clone> Network<M> {
         self.slow.clear();
         self.interfaces = Interfaces::default();
         self.stranding.clear();
+        if let Some(bulk_lanes) = &mut self.bulk_lanes {
+            bulk_lanes.heal();
+        }
         let options = &mut self.options;
         (options.reset_ppm, options.flip_ppm, options.loss_permille) = (0, 0, 0);
         (options.double_permille, options.late_permille) = (0, 0);
@@ -537,37 +623,59 @@ impl<M: Clone> Network<M> {
             for side in [Side::Caller, Side::Callee] {
                 let at = connection.ends[side as usize];
                 let sender = connection.ends[side.other() as usize];
-                let direction = &mut connection.towards[side as usize];
-                if (sender, at) == (from, to) && direction.waiting > 0 {
-                    due.push((*link, side, std::mem::take(&mut direction.waiting)));
+                for &lane in connection.lanes() {
+                    let direction = connection.direction(side, lane);
+                    if (sender, at) == (from, to) && direction.waiting > 0 {
+                        due.push((*link, side, lane, std::mem::take(&mut direction.waiting)));
+                    }
                 }
             }
         }
-        for (link, side, count) in due {
+        for (link, side, lane, count) in due {
             for _ in 0..count {
-                self.schedule(now, link, side);
+                self.schedule(now, link, side, lane);
             }
         }
     }
 
-    fn push(&mut self, now: Time, link: Link, towards: Side, item: Item) {
+    /// Sends the end of a connection on each of its lanes, so that no later frame arrives on any of them (rule BL3).
+    fn push_end(&mut self, now: Time, link: Link, towards: Side) {
         let Some(connection) = self.links.get_mut(&link) else {
             return;
         };
-        let direction = &mut connection.towards[towards as usize];
-        direction.bytes += item_bytes(&item);
-        direction.queue.push_back(item);
-        self.bytes_max = self.bytes_max.max(direction.bytes);
-        self.schedule(now, link, towards);
+        connection.awaits_bulk_lane = false;
+        let lanes = connection.lanes();
+        for &lane in lanes {
+            self.push(now, link, towards, lane, Item::End);
+        }
     }
 
-    fn schedule(&mut self, now: Time, link: Link, at: Side) {
+    fn push(&mut self, now: Time, link: Link, towards: Side, lane: Lane, item: Item) {
+        let Some(connection) = self.links.get_mut(&link) else {
+            return;
+        };
+        let direction = connection.direction(towards, lane);
+        direction.bytes += item_bytes(&item);
+        direction.queue.push_back(item);
+        self.bytes_max = self.bytes_max.max(connection.queued_bytes(towards));
+        self.schedule(now, link, towards, lane);
+    }
+
+    fn schedule(&mut self, now: Time, link: Link, at: Side, lane: Lane) {
         let ends = self.links[&link].ends;
-        let delay = self.delay(ends[at.other() as usize], ends[at as usize]);
-        let direction = &mut self.links.get_mut(&link).expect("looked up above").towards[at as usize];
+        let (from, to) = (ends[at.other() as usize], ends[at as usize]);
+        let delay = match lane {
+            Lane::Main => self.delay(from, to),
+            Lane::Bulk => {
+                let bulk_lanes = self.bulk_lanes.as_mut().expect("the seed has bulk lanes");
+                let own = bulk_lanes.delay(self.options.delay, ends[Side::Callee as usize]);
+                own + self.extra_delay(from, to)
+            }
+        };
+        let direction = self.links.get_mut(&link).expect("looked up above").direction(at, lane);
         let arrival = (now + delay).max(direction.last_arrival);
         direction.last_arrival = arrival;
-        self.outbox.push((arrival, NetEvent::Arrive { link, at }));
+        self.outbox.push((arrival, NetEvent::Arrive { link, at, lane }));
     }
 
     /// Handles an event that is due. Returns the receiving process and its delivery, if there is one.
@@ -581,49 +689,53 @@ impl<M: Clone> Network<M> {
                 self.counts.messages += 1;
                 Some((to, Delivery::Message { from, message }))
             }
-            NetEvent::Arrive { link, at } => {
-                let direction = &mut self.links.get_mut(&link)?.towards[at as usize];
+            NetEvent::Arrive { link, at, lane } => {
+                let direction = self.links.get_mut(&link)?.direction(at, lane);
                 if direction.is_transferring {
                     direction.backlog += 1;
                     return None;
                 }
-                self.advance(now, link, at)
+                self.advance(now, link, at, lane)
             }
-            NetEvent::Transferred { link, at } => {
-                self.links.get_mut(&link)?.towards[at as usize].is_transferring = false;
-                self.advance(now, link, at)
+            NetEvent::Transferred { link, at, lane } => {
+                self.links.get_mut(&link)?.direction(at, lane).is_transferring = false;
+                self.advance(now, link, at, lane)
             }
+            NetEvent::Resume { link } => self.next_request(now, link),
         }
     }
 
     /// Lets the first item of a direction arrive, or transfers its next segment. Afterwards the next item of the
     /// backlog is due, unless the direction is busy.
-    fn advance(&mut self, now: Time, link: Link, at: Side) -> Option<(Process, Delivery<M>)> {
-        let delivery = self.arrive(now, link, at);
+    fn advance(&mut self, now: Time, link: Link, at: Side, lane: Lane) -> Option<(Process, Delivery<M>)> {
+        let delivery = self.arrive(now, link, at, lane);
         if let Some(connection) = self.links.get_mut(&link) {
-            let direction = &mut connection.towards[at as usize];
+            let direction = &mut connection.towards[at as usize][lane as usize];
             if !direction.is_transferring && direction.backlog > 0 {
                 direction.backlog -= 1;
-                self.outbox.push((now, NetEvent::Arrive { link, at }));
+                self.outbox.push((now, NetEvent::Arrive { link, at, lane }));
             }
         }
         delivery
     }
 
-    fn arrive(&mut self, now: Time, link: Link, at: Side) -> Option<(Process, Delivery<M>)> {
+    fn arrive(&mut self, now: Time, link: Link, at: Side, lane: Lane) -> Option<(Process, Delivery<M>)> {
         let connection = self.links.get(&link)?;
         let to = connection.ends[at as usize];
         let from = connection.ends[at.other() as usize];
         let blocked = self.is_blocked(from, to);
         let listening = self.up.contains(&to);
         let connection = self.links.get_mut(&link).expect("looked up above");
-        let direction = &mut connection.towards[at as usize];
+        let direction = &mut connection.towards[at as usize][lane as usize];
         if blocked {
             direction.waiting += 1;
             return None;
         }
         if connection.silent {
             direction.queue.pop_front();
+            if let Some(order) = &mut connection.order {
+                order.has_gap = true;
+            }
             return None;
         }
         let left = item_bytes(direction.queue.front()?).saturating_sub(direction.transferred);
@@ -633,7 +745,7 @@ impl<M: Clone> Network<M> {
         {
             direction.is_transferring = true;
             direction.transferred += segment;
-            self.outbox.push((end, NetEvent::Transferred { link, at }));
+            self.outbox.push((end, NetEvent::Transferred { link, at, lane }));
             return None;
         }
         direction.transferred = 0;
@@ -642,11 +754,11 @@ impl<M: Clone> Network<M> {
         match item {
             Item::Call if listening => {
                 connection.open[at as usize] = true;
-                self.push(now, link, at.other(), Item::Answer);
+                self.push(now, link, at.other(), Lane::Main, Item::Answer);
                 Some((to, Delivery::Accepted { link, from }))
             }
             Item::Call => {
-                self.push(now, link, at.other(), Item::Refusal);
+                self.push(now, link, at.other(), Lane::Main, Item::Refusal);
                 None
             }
             _ if !connection.open[at as usize] => {
@@ -655,15 +767,19 @@ impl<M: Clone> Network<M> {
             }
             Item::Answer => Some((to, Delivery::Connected { link })),
             Item::Frame(frame) => {
-                self.counts.frames += 1;
-                self.counts.frame_bytes += frame.len() as u64;
-                let kind = frame.head.get(KIND_AT).copied();
-                self.counts.copies += u64::from(kind == Some(COPY));
-                self.counts.fetched += u64::from(kind == Some(READ_ANSWER) && matches!(to, Process::Node(_)));
-                if kind == Some(COLLECTED) {
-                    self.counts.listed += (frame.len().saturating_sub(LIST_BYTES.0) / LIST_BYTES.1) as u64;
+                if at == Side::Caller && std::mem::take(&mut connection.awaits_bulk_lane) {
+                    connection.order = self.bulk_lanes.as_ref().map(|it| Box::new(it.new_session()));
                 }
-                Some((to, Delivery::Frame { link, frame }))
+                Some(self.deliver_frame(to, link, frame))
+            }
+            Item::Numbered(frame) => {
+                let order = connection.order.as_mut().filter(|order| !order.has_gap)?;
+                if at == Side::Callee {
+                    order.receive_request(lane, *frame);
+                    return self.next_request(now, link);
+                }
+                let frame = order.receive_response(*frame, &mut self.bulk_lanes.as_mut()?.counts);
+                Some(self.deliver_frame(to, link, frame))
             }
             Item::End | Item::Refusal => {
                 let refused = matches!(item, Item::Refusal);
@@ -674,9 +790,36 @@ impl<M: Clone> Network<M> {
         }
     }
 
+    /// Delivers the next request that has arrived on either lane of `link`, unless it must wait for the other lane.
+    fn next_request(&mut self, now: Time, link: Link) -> Option<(Process, Delivery<M>)> {
+        let connection = self.links.get_mut(&link)?;
+        if !connection.open[Side::Callee as usize] {
+            return None;
+        }
+        let to = connection.ends[Side::Callee as usize];
+        let order = connection.order.as_mut()?;
+        let frame = order.next_request(&mut self.bulk_lanes.as_mut()?.counts)?;
+        if order.has_waiting_requests() {
+            self.outbox.push((now, NetEvent::Resume { link }));
+        }
+        Some(self.deliver_frame(to, link, frame))
+    }
+
+    fn deliver_frame(&mut self, to: Process, link: Link, frame: EncodedFrame) -> (Process, Delivery<M>) {
+        self.counts.frames += 1;
+        self.counts.frame_bytes += frame.len() as u64;
+        let kind = frame.head.get(KIND_AT).copied();
+        self.counts.copies += u64::from(kind == Some(COPY));
+        self.counts.fetched += u64::from(kind == Some(READ_ANSWER) && matches!(to, Process::Node(_)));
+        if kind == Some(COLLECTED) {
+            self.counts.listed += (frame.len().saturating_sub(LIST_BYTES.0) / LIST_BYTES.1) as u64;
+        }
+        (to, Delivery::Frame { link, frame })
+    }
+
     fn forget_closed(&mut self) {
         self.links.retain(|_, c| {
-            let news = c.towards.iter().any(|direction| !direction.queue.is_empty());
+            let news = c.towards.iter().flatten().any(|direction| !direction.queue.is_empty());
             c.open != [false, false] || (news && !c.silent)
         });
     }
@@ -685,16 +828,22 @@ impl<M: Clone> Network<M> {
 fn item_bytes(item: &Item) -> usize {
     match item {
         Item::Frame(frame) => frame.len(),
+        Item::Numbered(numbered) => numbered.frame.len(),
         _ => 0,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::ids::Correlation;
-    use cairn_proto::message::{Empty, Envelope, Message};
+    use cairn_proto::checksum::Checksum;
+    use cairn_proto::ids::{ChunkIndex, Correlation, Generation, GroupIndex, Layer, Seq, Version, VolumeId};
+    use cairn_proto::limits::BLOCK_BYTES;
+    use cairn_proto::message::{Empty, Envelope, Holder, Write, WriteData};
+    use cairn_proto::planted::Planted;
+    use cairn_proto::units::BlockRange;
 
     use super::*;
+    use crate::sim::lanes::LaneOptions;
     use crate::sim::schedule::Schedule;
 
     const A: Process = Process::Client(0);
@@ -755,8 +904,24 @@ mod tests {
         }
 
         fn send(&mut self, link: Link, from: Side, number: u64) {
-            let frame = Envelope::new(Correlation(number), Message::Ping(Empty)).encode();
-            self.net.send(self.now(), link, from, frame);
+            self.send_message(link, from, number, Message::Ping(Empty));
+        }
+
+        fn send_message(&mut self, link: Link, from: Side, number: u64, message: Message) {
+            let (now, envelope) = (self.now(), Envelope::new(Correlation(number), message));
+            self.net.send(now, link, from, &envelope.message, envelope.encode());
+        }
+
+        /// Opens a connection whose bulk lane is far slower than its main lane.
+        fn connected_with_slow_bulk_lane(&mut self, seed: u64) -> Link {
+            let mut bulk_lanes = BulkLanes::new(LaneOptions::STEADY, Planted::Nothing, Rng::new(seed));
+            bulk_lanes.slow = vec![(B, Duration::from_secs(1))];
+            (self.net.bulk_lanes, self.net.rng) = (Some(bulk_lanes), Rng::new(seed));
+            let link = self.connected();
+            self.net.request_bulk_lane(link);
+            self.send(link, Side::Callee, 0);
+            assert_eq!(words(&self.settle()), ["frame 0"]);
+            link
         }
 
         fn connected(&mut self) -> Link {
@@ -771,6 +936,58 @@ mod tests {
 
     fn words(seen: &[(Process, String)]) -> Vec<&str> {
         seen.iter().map(|(_, words)| &words[..]).collect()
+    }
+
+    fn long_write() -> Message {
+        let (volume, generation) = (VolumeId(1), Generation::new(1).unwrap());
+        Message::Write(Write {
+            holder: Holder { volume, generation },
+            group: GroupIndex(0),
+            layer: Layer(0),
+            range: BlockRange::new(ChunkIndex(0), 0, 2).unwrap(),
+            version: Version::new(generation, Seq::new(1).unwrap()),
+            stable: Version::ZERO,
+            data: WriteData::Data {
+                bytes: vec![0u8; 2 * BLOCK_BYTES].into(),
+                checksums: [Checksum(0); 2].into_iter().collect(),
+            },
+            is_undo: false,
+        })
+    }
+
+    #[test]
+    fn only_unordered_requests_pass_a_long_write_across_a_partition() {
+        let mut bench = Bench::new();
+        let link = bench.connected_with_slow_bulk_lane(1);
+        bench.net.block(bench.now(), A, B, true);
+        bench.send_message(link, Side::Caller, 1, long_write());
+        bench.send(link, Side::Caller, 2);
+        bench.send_message(link, Side::Caller, 3, Message::TestOnly(Empty));
+        bench.send(link, Side::Caller, 4);
+        assert!(bench.settle().is_empty());
+        bench.net.block(bench.now(), A, B, false);
+        assert_eq!(words(&bench.settle()), ["frame 2", "frame 1", "frame 3", "frame 4"]);
+        assert_eq!(bench.net.bulk_lanes.unwrap().counts["after-blocks-lane"], 1);
+    }
+
+    #[test]
+    fn reset_can_drop_a_long_write_and_deliver_a_later_request() {
+        let mut has_passed = false;
+        for seed in 0..20 {
+            let mut bench = Bench::new();
+            let link = bench.connected_with_slow_bulk_lane(seed);
+            bench.send_message(link, Side::Caller, 1, long_write());
+            bench.send(link, Side::Caller, 2);
+            bench.net.reset(bench.now(), link);
+            bench.send_message(link, Side::Caller, 3, long_write());
+            let seen = bench.settle();
+            let frames = Vec::from_iter(words(&seen).into_iter().filter(|it| *it != "closed false"));
+            assert!(frames.is_empty() || frames == ["frame 2"], "{seen:?}");
+            assert_eq!(seen.len(), frames.len() + 2, "each end is told once: {seen:?}");
+            assert!(bench.net.links.is_empty());
+            has_passed |= !frames.is_empty();
+        }
+        assert!(has_passed);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use cairn_testkit::rng::Rng;
 
 use super::balance::{SIZED_GROUPS, Sizes};
 use super::compression::CompressionOptions;
+use super::lanes::LaneOptions;
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
 use super::qos::QosLoad;
@@ -156,6 +157,8 @@ pub struct Options {
     pub drift_ppm: u64,
     /// Latency and fault rates of the network.
     pub network: NetworkOptions,
+    /// The behaviour of bulk lanes, if the sessions of clients have them.
+    pub lanes: Option<LaneOptions>,
     /// Size and timing of the disks.
     pub disk: DiskOptions,
     /// Frequency, duration and mix of the faults.
@@ -272,6 +275,7 @@ impl Options {
             probe_permille: 15,
             drift_ppm: *rng.pick(&[0, 50, 300, 2000]),
             network: network(rng),
+            lanes: None,
             disk: disk(rng),
             faults: faults(rng, true),
             single_fault: false,
@@ -360,6 +364,7 @@ impl Options {
             // These features have no field in `Options`. The code that implements them tests `draw` directly.
             Feature::MissingReplica | Feature::Scrub | Feature::Locks => {}
             Feature::LastingPartition => self.use_lasting_partition(),
+            Feature::BulkLane => self.use_bulk_lanes(),
         }
     }
 
@@ -801,6 +806,9 @@ impl fmt::Display for Options {
             writeln!(f, "  losses of all metadata: {}", self.recoveries)?;
         }
         writeln!(f, "  {:?}", self.network)?;
+        if let Some(lanes) = self.lanes {
+            writeln!(f, "  {lanes:?}")?;
+        }
         writeln!(f, "  {:?}", self.disk)?;
         let kinds = FaultKind::ALL.iter().zip(self.faults.weights);
         let kinds: Vec<String> = kinds

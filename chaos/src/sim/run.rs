@@ -262,6 +262,9 @@ impl World {
     fn stats(&self) -> Stats {
         let mut faults = self.faulting.counts.clone();
         faults.insert("vhost-migrations", self.names.served_targets());
+        if let Some(bulk_lanes) = &self.net.bulk_lanes {
+            faults.extend(bulk_lanes.counts.clone());
+        }
         Stats {
             events: self.trace.events(),
             ops: self.history.ops().len() as u64,

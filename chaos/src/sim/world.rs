@@ -19,6 +19,7 @@ use super::actors::{Actor, Ctx, Input, Output};
 use super::clock::Clock;
 use super::disk::Disk;
 use super::guest::Guest;
+use super::lanes::BulkLanes;
 use super::msg::Msg;
 use super::network::{Delivery, NetEvent, Network};
 use super::options::Options;
@@ -218,7 +219,9 @@ impl World {
         let setup = Setup::new(&options);
         let disk = |i: u8| Disk::new(options.disk, Rng::stream(seed, &format!("disk-{i}")));
         let disks = (0..options.nodes).map(disk).collect();
-        let net = Network::new(options.network, Rng::stream(seed, "network"));
+        let mut net: Network<Msg> = Network::new(options.network, Rng::stream(seed, "network"));
+        let bulk_lanes = |lanes| BulkLanes::new(lanes, options.planted, Rng::stream(seed, "bulk-lanes"));
+        net.bulk_lanes = options.lanes.map(bulk_lanes);
         World {
             schedule: Schedule::default(),
             net,

@@ -52,6 +52,18 @@ fn simulation_covers_upgrade_rollback_and_completion() {
 }
 
 #[test]
+fn frames_pass_each_other_on_bulk_lanes_and_ordered_requests_wait() {
+    let counters = [
+        "write-passes-write",
+        "hole-passes-write",
+        "read-response-is-passed",
+        "read-response-passes",
+        "after-blocks-lane",
+    ];
+    assert_reaches_repeatably(&Scenario::Mixed.with(&[Feature::BulkLane]), &counters);
+}
+
+#[test]
 fn growing_volumes_get_new_groups() {
     Scenario::Mixed
         .with(&[Feature::VolumeGrowth])

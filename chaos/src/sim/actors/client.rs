@@ -284,7 +284,12 @@ impl ClientActor {
                 continue;
             };
             match action {
-                Action::Connect { conn, addresses, .. } => self.connect(ctx, conn, &addresses),
+                Action::Connect {
+                    conn,
+                    addresses,
+                    is_bulk,
+                    ..
+                } => self.connect(ctx, conn, &addresses, is_bulk),
                 Action::Disconnect { conn } => {
                     if let Some(link) = self.links.remove(&conn) {
                         self.conns.remove(&link);
@@ -301,7 +306,8 @@ impl ClientActor {
                     ));
                     for conn in to {
                         if let Some(link) = self.links.get(&conn) {
-                            ctx.net.send(ctx.world, *link, Side::Caller, frame.clone());
+                            ctx.net
+                                .send(ctx.world, *link, Side::Caller, &envelope.message, frame.clone());
                         }
                     }
                 }
@@ -384,10 +390,13 @@ impl ClientActor {
         }
     }
 
-    fn connect(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, addresses: &[String]) {
+    fn connect(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, addresses: &[String], is_bulk: bool) {
         let node = addresses.iter().find_map(|address| node_at(address));
         let node = node.unwrap_or_else(|| panic!("no node at {addresses:?}"));
         let link = ctx.net.connect(ctx.world, ctx.me, node);
+        if !is_bulk {
+            ctx.net.request_bulk_lane(link);
+        }
         self.links.insert(conn, link);
         self.conns.insert(link, conn);
     }

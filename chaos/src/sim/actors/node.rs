@@ -451,6 +451,8 @@ impl NodeActor {
                 .and_then(|hostile| hostile.sees(&envelope.message, |group| host.frozen(group)));
             ctx.out
                 .extend(self.tables.below_cut(*conn, envelope).map(Output::Violation));
+            ctx.out
+                .extend(self.tables.out_of_order(*conn, envelope).map(Output::Violation));
             tried = match &envelope.message {
                 Message::Seal(_) => Some(envelope.message.clone()),
                 Message::ReadSnapshot(read) if self.cuts_tried.insert(read.cut) => Some(envelope.message.clone()),
@@ -585,8 +587,10 @@ impl NodeActor {
                     if let Message::Failed(failed) = &envelope.message {
                         ctx.note(format_args!("refuses #{}: {failed}", envelope.correlation));
                     }
-                    let frame = ctx.pass(envelope).encode();
-                    ctx.net.send(ctx.world, Link(conn.0), Side::Callee, frame);
+                    let envelope = ctx.pass(envelope);
+                    let frame = envelope.encode();
+                    ctx.net
+                        .send(ctx.world, Link(conn.0), Side::Callee, &envelope.message, frame);
                 }
                 HostAction::Close { conn, reason } => {
                     ctx.note(format_args!("closes {conn}: {reason}"));
@@ -603,8 +607,9 @@ impl NodeActor {
                 }
                 HostAction::SendPeer { peer, envelope } => {
                     if let Some(link) = self.peers.get(&peer) {
-                        let frame = ctx.pass(envelope).encode();
-                        ctx.net.send(ctx.world, *link, Side::Caller, frame);
+                        let envelope = ctx.pass(envelope);
+                        let frame = envelope.encode();
+                        ctx.net.send(ctx.world, *link, Side::Caller, &envelope.message, frame);
                     }
                 }
                 HostAction::ClosePeer { peer } => {

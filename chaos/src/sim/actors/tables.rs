@@ -4,6 +4,9 @@
 //!
 //! Rule G2 is checked here too: a holder's writes must have versions above the last snapshot's cut. A violation would
 //! otherwise go unnoticed, because the device rejects the write and the next attachment repeats it.
+//!
+//! So is rule BL1, for the same reason: no write or copy may change places with a `Views`, `Join`, `Seal`, `Release` or
+//! `Describe`. The check has its own list of these *ordered* requests, so that it finds a mistake in production's.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +26,8 @@ pub(super) struct TableWatch {
     heads: BTreeMap<(ConnId, VolumeId, Generation), (Layer, Version)>,
     /// The requests to which the device has not responded yet: new view tables, and copies that name an outdated table.
     open: BTreeMap<(ConnId, Correlation), (VolumeId, Stamp)>,
+    /// The highest correlation of an ordered request, and of a write or copy, that has arrived on each connection.
+    latest: BTreeMap<ConnId, (Correlation, Correlation)>,
 }
 
 impl TableWatch {
@@ -47,6 +52,25 @@ impl TableWatch {
             }
             _ => None,
         }
+    }
+
+    /// Records an ordered request, a write or a copy. Describes the violation if a write or copy has changed places
+    /// with an ordered request. A client counts its correlations up, so they show the order of sending.
+    pub(super) fn out_of_order(&mut self, conn: ConnId, envelope: &Envelope) -> Option<String> {
+        let is_ordered = match &envelope.message {
+            Message::Views(_) | Message::Join(_) | Message::Seal(_) | Message::Release(_) | Message::Describe(_) => {
+                true
+            }
+            Message::Write(_) | Message::Copy(_) => false,
+            _ => return None,
+        };
+        let (ordered, data) = self.latest.entry(conn).or_insert((Correlation(0), Correlation(0)));
+        let (own, other) = if is_ordered { (ordered, *data) } else { (data, *ordered) };
+        let correlation = envelope.correlation;
+        *own = correlation.max(*own);
+        (correlation < other).then(|| {
+            format!("data and an ordered request have changed places: #{correlation} arrives after #{other} on {conn}")
+        })
     }
 
     pub(super) fn asked(&mut self, conn: ConnId, envelope: &Envelope) {

@@ -160,6 +160,8 @@ table! {
         MissingReplica = ("missing-replica", 100),
         /// The seed ends with a one-way partition of minutes.
         LastingPartition = ("lasting-partition", 750),
+        /// Sessions have bulk lanes, so reads, lists, writes, copies of data or holes, and responses change places.
+        BulkLane = ("bulk-lane", 400),
     }
 }
 

@@ -83,7 +83,8 @@ pub enum Event {
         /// The kind of fault.
         fault: cairn_api::internal::PathFault,
     },
-    /// A frame was received from a device. Frames of one connection are delivered in the order in which they were sent.
+    /// A frame was received from a device. Frames of one connection are delivered in the order in which they were sent,
+    /// except that a long response to a read may come earlier or later (rule BL1 in `proto/DESIGN.md`).
     Frame {
         /// The connection on which the frame arrived.
         conn: ConnId,

@@ -54,7 +54,8 @@ impl HeldResponses {
         !self.is_holding() && matches!(response, Event::Response { message, .. } if is_io(message))
     }
 
-    /// Decides whether to deliver or hold back a response. The responses of one device must be passed in order.
+    /// Decides whether to deliver or hold back a response. The responses of one device must be passed in the order of
+    /// their arrival.
     pub(super) fn classify(&mut self, device: DeviceId, mut response: Event) -> Verdict {
         if let Event::Response {
             message: Message::Joined(joined),

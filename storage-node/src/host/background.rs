@@ -2,7 +2,8 @@
 //! are rate-limited and use the queues of the scrub class. Compaction runs only while guest load is low, or for data
 //! that reads find fragmented (see `compact_read.rs`). When large free extents run short, *region clearing* moves data
 //! out of the way to create more, at the pace of the writes. *Homing* returns overwritten blocks to their neighbours in
-//! the time that requests leave; see `homing.rs`. Compression of cold data is paced in `compression.rs`.
+//! the time that requests leave, and *compression* packs cold data. This file knows what each kind has to do, and its
+//! rate limit. The [`Budget`] decides when a step may start.
 //!
 //! The scrub's position is stored on the device, so a pass resumes after a restart. The next pass is scheduled from the
 //! start of the previous one, using the wall-clock time passed in at startup; without one, it is scheduled from
@@ -13,17 +14,19 @@ use std::time::Duration;
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 
-use super::compression::CompressionPacer;
-use super::homing::HomingPacer;
+use super::budget::{Budget, Work, transfer_time};
 use super::limits::{
-    CLEAR_CREDIT_BLOCKS, COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, COMPACTION_RATE_DEFAULT,
+    CLEAR_CREDIT_BLOCKS, COMPACT_PAUSE, COMPACT_READ_PAUSE, COMPACTION_RATE_DEFAULT, COMPRESSION_RATE_DEFAULT,
     DAMAGE_MAX, Medium, RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW,
-    SCRUB_SAVE_BLOCKS, SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
+    SCRUB_SAVE_BLOCKS, SCRUB_START_DELAY, SCRUB_STEP_BLOCKS,
 };
 use super::verification::Verifications;
-use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
+use crate::store::api::{
+    CompressionDemand, DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest,
+    Urgency,
+};
 use crate::store::limits::COMPACT_READS_MAX;
 
 /// Rates and schedule of a device's background work: scrub and compaction.
@@ -49,7 +52,7 @@ impl Default for BackgroundConfig {
             scrub_rate: SCRUB_RATE_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             compaction_rate: COMPACTION_RATE_DEFAULT,
-            compression_rate: super::limits::COMPRESSION_RATE_DEFAULT,
+            compression_rate: COMPRESSION_RATE_DEFAULT,
             wall_clock: None,
         }
     }
@@ -121,65 +124,21 @@ pub(super) fn queue_of(task: BackgroundTask) -> VolumeId {
     }
 }
 
-/// Rate limiter for a background job that runs one step at a time.
-#[derive(Debug)]
-struct Pacer {
-    /// Rate in bytes per second. Zero disables the job.
-    rate: u64,
-    /// Start time of the step in flight, or `None` if there is none.
-    since: Option<Time>,
-    /// Earliest time at which the next step may start.
-    next: Time,
-}
-
-impl Pacer {
-    fn new(rate: u64, next: Time) -> Pacer {
-        Pacer {
-            rate,
-            since: None,
-            next,
-        }
-    }
-
-    fn is_due(&self, now: Time) -> bool {
-        self.rate > 0 && self.since.is_none() && self.next <= now
-    }
-
-    fn next_wake(&self) -> Option<Time> {
-        (self.rate > 0 && self.since.is_none()).then_some(self.next)
-    }
-
-    /// Records that the current step has finished after processing `blocks` blocks, and schedules the next step
-    /// according to the rate.
-    fn finish_step(&mut self, now: Time, blocks: u64) {
-        self.finish_step_at_rate(now, blocks, self.rate);
-    }
-
-    fn finish_step_at_rate(&mut self, now: Time, blocks: u64, rate: u64) {
-        let since = self.since.take().expect("a step is under way");
-        self.next = now.max(since + transfer_time(blocks, rate));
-    }
-}
-
-/// Returns the time that a background step of `blocks` blocks may take at `rate` bytes per second.
-pub(super) fn transfer_time(blocks: u64, rate: u64) -> Duration {
-    let bytes = blocks.max(STEP_BLOCKS_MIN) * BLOCK_BYTES as u64;
-    let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
-}
-
-/// Schedules a device's background work: scrub, compaction, and region clearing (moving data to create large free
-/// extents).
+/// Keeps the state of a device's background work, and produces its steps as far as the budget allows.
 #[derive(Debug)]
 pub(super) struct BackgroundScheduler {
     pub(super) config: BackgroundConfig,
     started: Time,
-    scrub: Pacer,
+    pub(super) budget: Budget,
+    /// Maximum rate of the scrub in bytes per second. Zero stops it. A requested pass overrides a configured zero.
+    scrub_rate_max: u64,
     state: ScrubState,
     /// Number of blocks that had been checked when the scrub state was last saved.
     saved_checked: u64,
     /// Whether the scrub state must be saved before the pass continues.
     save: bool,
+    /// Whether a request to save the scrub state is in flight.
+    is_saving: bool,
     /// Whether an operator has requested a scrub pass that has not started yet.
     scrub_requested: bool,
     /// Whether an operator has requested the current scrub pass, which then runs at the maximum rate.
@@ -190,19 +149,20 @@ pub(super) struct BackgroundScheduler {
     pub(super) verifications: Verifications,
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
-    compaction: Pacer,
-    /// Rate limiter for region clearing, which moves data to create large free extents for large writes. Clearing has
-    /// priority over compaction and never runs at the same time.
-    clearing: Pacer,
+    /// Rate of compaction in bytes per second. Zero if it is disabled, or if the device has failed.
+    compaction_rate: u64,
     /// Total number of blocks that the store has written, used to pace free-space defragmentation in proportion to
     /// writes. `Some` only while the store is short of large free extents.
     written: Option<u64>,
     /// Value that the store's count of written blocks must reach before free-space defragmentation may take its next
     /// step while guests are busy. This limits defragmentation to one block moved per block written.
     clears_from: u64,
-    /// Pace of homing, which has priority over compaction.
-    pub(super) homing: HomingPacer,
-    pub(super) compression: CompressionPacer,
+    /// Whether the store has blocks to return to their homes. Homing has priority over compaction.
+    wants_homing: bool,
+    /// The store's latest demand for compression, or `None` if it has no work queued.
+    pub(super) compression_demand: Option<CompressionDemand>,
+    /// The kind of the compression step in flight, if any.
+    compressing: Option<Work>,
     cursor: ScrubCursor,
     /// Whether the next compaction step starts a new round over the whole device. The cursor alone does not show this,
     /// because a round may return to the start of the device after freeing space for the data to be moved.
@@ -217,9 +177,6 @@ pub(super) struct BackgroundScheduler {
     compacting_reads: usize,
     /// Earliest time at which the next compaction of a range that a guest read found fragmented may start.
     compact_reads_next: Time,
-    /// Number of guest requests in the current second and in the previous one.
-    guest: (u64, u64),
-    guest_until: Time,
 }
 
 impl BackgroundScheduler {
@@ -228,22 +185,24 @@ impl BackgroundScheduler {
         let mut background = BackgroundScheduler {
             config,
             started: now,
-            scrub: Pacer::new(config.scrub_rate, now),
+            budget: Budget::new(now, medium),
+            scrub_rate_max: config.scrub_rate,
             state,
             saved_checked: state.checked,
             save: false,
+            is_saving: false,
             scrub_requested: false,
             is_expedited: false,
             pass_began: now,
             verifications: Verifications::default(),
             damage: Vec::new(),
             metadata: Vec::new(),
-            compaction: Pacer::new(config.compaction_rate, now + COMPACT_PAUSE),
-            clearing: Pacer::new(config.compaction_rate, now),
+            compaction_rate: config.compaction_rate,
             written: None,
             clears_from: 0,
-            homing: HomingPacer::new(now, medium),
-            compression: CompressionPacer::default(),
+            wants_homing: false,
+            compression_demand: None,
+            compressing: None,
             cursor: ScrubCursor::START,
             begins_round: true,
             round_moved: false,
@@ -251,9 +210,8 @@ impl BackgroundScheduler {
             moved_blocks: 0,
             compacting_reads: 0,
             compact_reads_next: now,
-            guest: (0, 0),
-            guest_until: now,
         };
+        background.budget.schedule(Work::Compaction, now + COMPACT_PAUSE);
         background.plan_pass(now);
         background
     }
@@ -262,12 +220,11 @@ impl BackgroundScheduler {
     pub(super) fn reconfigure(&mut self, now: Time, config: BackgroundConfig) {
         let wall_clock = self.config.wall_clock;
         let old = std::mem::replace(&mut self.config, BackgroundConfig { wall_clock, ..config });
-        self.compaction.rate = config.compaction_rate;
-        self.clearing.rate = config.compaction_rate;
+        self.compaction_rate = config.compaction_rate;
         // Change the rate only if the settings changed: a pass requested by the operator may be running although the
         // configured rate is zero.
         if (old.scrub_rate, old.scrub_interval) != (config.scrub_rate, config.scrub_interval) {
-            self.scrub.rate = config.scrub_rate;
+            self.scrub_rate_max = config.scrub_rate;
             self.plan_pass(now);
         }
     }
@@ -282,13 +239,14 @@ impl BackgroundScheduler {
     /// Schedules the next scrub step.
     fn plan_pass(&mut self, now: Time) {
         let interval = self.config.scrub_interval;
-        self.scrub.next = if self.state.cursor.is_some() || self.scrub_requested {
+        let next = if self.state.cursor.is_some() || self.scrub_requested {
             now
         } else if self.state.finished_pass == 0 {
             self.started + SCRUB_START_DELAY.min(interval)
         } else {
             now + interval.saturating_sub(self.pass_age(now))
         };
+        self.budget.schedule(Work::Scrub, next);
     }
 
     /// Returns the time since the last scrub pass began. It is zero if the clock has gone back past that point, so the
@@ -307,7 +265,7 @@ impl BackgroundScheduler {
         let left = data_blocks.saturating_sub(self.state.checked) * BLOCK_BYTES as u64;
         let needed = left.checked_div(planned.saturating_sub(self.pass_age(now)).as_secs());
         let needed = needed.filter(|_| !self.is_expedited).unwrap_or(u64::MAX);
-        needed.max(SCRUB_RATE_LOW).min(self.scrub.rate)
+        needed.max(SCRUB_RATE_LOW).min(self.scrub_rate_max)
     }
 
     /// Handles an operator's scrub request: starts a pass now unless one is in progress, and runs it at the maximum
@@ -315,82 +273,119 @@ impl BackgroundScheduler {
     pub(super) fn request_scrub(&mut self, now: Time) {
         self.is_expedited = true;
         // If the scrub is disabled, use the low rate. This also resumes a pass that a restart interrupted.
-        if self.scrub.rate == 0 {
-            self.scrub.rate = SCRUB_RATE_LOW;
+        if self.scrub_rate_max == 0 {
+            self.scrub_rate_max = SCRUB_RATE_LOW;
         }
         if self.state.cursor.is_none() {
             self.scrub_requested = true;
-            self.scrub.next = now;
+            self.budget.schedule(Work::Scrub, now);
         }
     }
 
-    /// Records a request submitted to the store, for tracking guest load and writes.
-    pub(super) fn note_request(&mut self, now: Time, is_guest: bool, is_write: bool) {
-        self.rotate_guest_window(now);
-        self.guest.0 += u64::from(is_guest);
-        self.round_writes += u64::from(is_write);
+    /// Records a write submitted to the store, which may give compaction new work.
+    pub(super) fn note_write(&mut self) {
+        self.round_writes += 1;
     }
 
-    fn rotate_guest_window(&mut self, now: Time) {
-        const SECOND: Duration = Duration::from_secs(1);
-        if now >= self.guest_until {
-            let is_next = now < self.guest_until + SECOND;
-            self.guest = (0, if is_next { self.guest.0 } else { 0 });
-            self.guest_until = now + SECOND;
-        }
-    }
-
-    /// Returns the next background request that is due. Call until it returns `None`. `is_quiet` means that no request
-    /// is waiting in the scheduler's queues.
+    /// Returns the next background request that is due, except for compression. Call until it returns `None`.
+    /// `is_quiet` means that no request is waiting in the scheduler's queues.
     pub(super) fn poll(&mut self, now: Time, is_quiet: bool) -> Option<(BackgroundTask, StoreRequest)> {
-        if self.scrub.since.is_none() && self.save {
-            self.save = false;
-            self.saved_checked = self.state.checked;
-            self.scrub.since = Some(now);
-            return Some((BackgroundTask::SaveScrub, StoreRequest::SaveScrub { state: self.state }));
-        }
-        let blocks_max = SCRUB_STEP_BLOCKS;
-        if self.scrub.since.is_none()
-            && let Some(from) = self.verifications.begin_step(now)
-        {
-            return Some((BackgroundTask::Verify, StoreRequest::Scrub { from, blocks_max }));
-        }
-        if self.scrub.is_due(now) && !self.verifications.is_in_flight() {
-            self.scrub.since = Some(now);
-            let from = self.state.cursor.unwrap_or_else(|| self.begin_pass(now));
-            return Some((BackgroundTask::Scrub, StoreRequest::Scrub { from, blocks_max }));
+        if let Some(step) = self.poll_scrub(now) {
+            return Some(step);
         }
         if self.begin_clearing(now, is_quiet) {
             return Some((BackgroundTask::ClearRegions, StoreRequest::ClearRegions));
         }
-        if self.homing.begin_step(now) {
+        if self.wants_homing && self.budget.begin_step(now, Work::Homing) {
             return Some((BackgroundTask::ReturnHome, StoreRequest::ReturnHome));
         }
-        if self.compaction.is_due(now) {
-            let is_free = self.compacting_reads == 0 && self.written.is_none() && self.clearing.since.is_none();
-            if !is_free || self.homing.is_active() || !self.is_idle(now, is_quiet) {
-                self.compaction.next = now + Duration::from_secs(1);
-                return None;
-            }
-            if self.begins_round {
-                if self.round_writes == 0 && !self.round_moved {
-                    self.compaction.next = now + COMPACT_PAUSE;
-                    return None;
-                }
-                self.round_writes = 0;
-                self.round_moved = false;
-                self.begins_round = false;
-            }
-            self.compaction.since = Some(now);
+        if self.begin_compaction(now, is_quiet) {
             return Some((BackgroundTask::Compact, StoreRequest::Compact { from: self.cursor }));
         }
         None
     }
 
+    /// Whether a step of the scrub pass, or the request that saves its state, is in flight.
+    fn is_pass_in_flight(&self) -> bool {
+        self.is_saving || self.budget.is_in_flight(Work::Scrub)
+    }
+
+    /// Returns the next request of the scrub pass or of a verification, if one is due.
+    fn poll_scrub(&mut self, now: Time) -> Option<(BackgroundTask, StoreRequest)> {
+        if self.is_pass_in_flight() {
+            return None;
+        }
+        if self.save {
+            (self.save, self.is_saving) = (false, true);
+            self.saved_checked = self.state.checked;
+            return Some((BackgroundTask::SaveScrub, StoreRequest::SaveScrub { state: self.state }));
+        }
+        let blocks_max = SCRUB_STEP_BLOCKS;
+        if self.verifications.due_at().is_some_and(|at| at <= now) && self.budget.begin_step(now, Work::Verification) {
+            let from = self.verifications.begin_step(now);
+            return Some((BackgroundTask::Verify, StoreRequest::Scrub { from, blocks_max }));
+        }
+        if self.wants_scrub() && self.budget.begin_step(now, Work::Scrub) {
+            let from = self.state.cursor.unwrap_or_else(|| self.begin_pass(now));
+            return Some((BackgroundTask::Scrub, StoreRequest::Scrub { from, blocks_max }));
+        }
+        None
+    }
+
+    fn wants_scrub(&self) -> bool {
+        self.scrub_rate_max > 0 && !self.budget.is_in_flight(Work::Verification)
+    }
+
+    /// Starts a step of compaction if one is allowed now, and returns whether it did.
+    fn begin_compaction(&mut self, now: Time, is_quiet: bool) -> bool {
+        if self.compaction_rate == 0 || !self.budget.is_ready(now, Work::Compaction) {
+            return false;
+        }
+        let is_clearing = self.written.is_some() || self.budget.is_in_flight(Work::Clearing);
+        let is_homing = self.wants_homing || self.budget.is_in_flight(Work::Homing);
+        if self.compacting_reads > 0 || is_clearing || is_homing || !self.is_idle(now, is_quiet) {
+            self.budget.schedule(Work::Compaction, now + Duration::from_secs(1));
+            return false;
+        }
+        if self.begins_round {
+            if self.round_writes == 0 && !self.round_moved {
+                self.budget.schedule(Work::Compaction, now + COMPACT_PAUSE);
+                return false;
+            }
+            self.round_writes = 0;
+            self.round_moved = false;
+            self.begins_round = false;
+        }
+        self.budget.begin_step(now, Work::Compaction)
+    }
+
+    /// Returns the kind of the next step of compression, and the time from which the store has work for it.
+    fn next_compression(&self) -> Option<(Work, Time)> {
+        let demand = self.compression_demand.filter(|_| self.compressing.is_none())?;
+        let work = match demand.urgency {
+            Urgency::Routine => Work::RoutineCompression,
+            Urgency::Tight => Work::TightCompression,
+            Urgency::Blocking => Work::BlockingCompression,
+        };
+        Some((work, demand.due_at))
+    }
+
+    /// Starts a step of compression if one is due, and returns whether it did.
+    ///
+    /// The step must bypass the scheduler's queues. Otherwise writes that wait for compression could fill the store's
+    /// queue depth, and keep out the very step that they wait for.
+    pub(super) fn begin_compression(&mut self, now: Time) -> bool {
+        let Some((work, due_at)) = self.next_compression() else {
+            return false;
+        };
+        let begins = due_at <= now && self.budget.begin_step(now, work);
+        self.compressing = begins.then_some(work);
+        begins
+    }
+
     /// Whether guest load is low enough for compaction.
     fn is_idle(&mut self, now: Time, is_quiet: bool) -> bool {
-        self.rotate_guest_window(now);
-        is_quiet && self.guest.0 + self.guest.1 <= COMPACT_GUEST_REQUESTS_MAX
+        self.budget.load.are_guests_idle(now) && is_quiet
     }
 
     /// Records whether the store needs data moved to create large free extents. `written` is the result of
@@ -402,30 +397,41 @@ impl BackgroundScheduler {
 
     /// Records whether the store has blocks to return to their homes.
     pub(super) fn note_homing_wanted(&mut self, is_wanted: bool) {
-        self.homing.set_wanted(is_wanted && self.config.compaction_rate > 0);
+        self.wants_homing = is_wanted && self.config.compaction_rate > 0;
+    }
+
+    /// Whether the next step of homing would start now, if the load allowed it.
+    pub(super) fn is_homing_due(&self, now: Time) -> bool {
+        self.wants_homing && self.budget.is_ready(now, Work::Homing)
+    }
+
+    /// Returns the earliest start of the next step of region clearing, if the store wants one.
+    fn clearing_wake(&self) -> Option<Time> {
+        self.written.filter(|_| self.config.compaction_rate > 0)?;
+        self.budget.ready_at(Work::Clearing)
     }
 
     /// Starts a step of free-space defragmentation if one is allowed now, and returns whether it did. It does not wait
     /// for guests to become idle, which may never happen. While they are busy it moves one block per block written,
     /// which is just enough to keep up.
     fn begin_clearing(&mut self, now: Time, is_quiet: bool) -> bool {
-        let Some(written) = self.written.filter(|_| self.clearing.is_due(now)) else {
+        let is_due = self.clearing_wake().is_some_and(|at| at <= now);
+        let Some(written) = self.written.filter(|_| is_due) else {
             return false;
         };
         self.clears_from = self.clears_from.max(written.saturating_sub(CLEAR_CREDIT_BLOCKS));
-        if self.compaction.since.is_some() || (written < self.clears_from && !self.is_idle(now, is_quiet)) {
-            self.clearing.next = now + Duration::from_secs(1);
+        if self.budget.is_in_flight(Work::Compaction) || (written < self.clears_from && !self.is_idle(now, is_quiet)) {
+            self.budget.schedule(Work::Clearing, now + Duration::from_secs(1));
             return false;
         }
         self.clears_from = self.clears_from.min(written);
-        self.clearing.since = Some(now);
-        true
+        self.budget.begin_step(now, Work::Clearing)
     }
 
     /// Starts a compaction of data that a read found fragmented, if one is allowed now. Returns whether it did.
     pub(super) fn begin_compact_read(&mut self, now: Time) -> bool {
-        let is_free = self.compaction.since.is_none() && self.written.is_none();
-        let is_allowed = self.compaction.rate > 0 && is_free && self.compact_reads_next <= now;
+        let is_free = !self.budget.is_in_flight(Work::Compaction) && self.written.is_none();
+        let is_allowed = self.compaction_rate > 0 && is_free && self.compact_reads_next <= now;
         let begins = is_allowed && self.compacting_reads < COMPACT_READS_MAX;
         self.compacting_reads += usize::from(begins);
         begins
@@ -449,19 +455,19 @@ impl BackgroundScheduler {
 
     /// Returns the time at which [`poll`](Self::poll) should next be called.
     pub(super) fn next_wake(&self) -> Option<Time> {
-        let save = (self.save && self.scrub.since.is_none()).then_some(self.started);
-        [
-            save,
-            self.scrub.next_wake().filter(|_| !self.verifications.is_in_flight()),
-            self.verifications.next_wake().filter(|_| self.scrub.since.is_none()),
-            self.compaction.next_wake(),
-            self.homing.next_wake(),
-            self.compression.next_wake(),
-            self.written.and(self.clearing.next_wake()),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let ready = |work: Work, is_wanted: bool| self.budget.ready_at(work).filter(|_| is_wanted);
+        let ready_from = |(work, due_at): (Work, Time)| self.budget.ready_at(work).map(|at| at.max(due_at));
+        let is_pass_idle = !self.is_pass_in_flight();
+        let verification = self.verifications.due_at().filter(|_| is_pass_idle);
+        earliest([
+            (self.save && is_pass_idle).then_some(self.started),
+            ready(Work::Scrub, is_pass_idle && self.wants_scrub()),
+            verification.and_then(|due_at| ready_from((Work::Verification, due_at))),
+            ready(Work::Compaction, self.compaction_rate > 0),
+            ready(Work::Homing, self.wants_homing),
+            self.next_compression().and_then(ready_from),
+            self.clearing_wake(),
+        ])
     }
 
     /// Handles the store's reply to a background request. `data_blocks` is the number of data blocks in the store.
@@ -476,8 +482,8 @@ impl BackgroundScheduler {
                     next,
                 },
             ) => {
-                self.scrub
-                    .finish_step_at_rate(now, checked.into(), self.scrub_rate(now, data_blocks));
+                let spacing = transfer_time(checked.into(), self.scrub_rate(now, data_blocks));
+                self.budget.finish_step(now, Work::Scrub, spacing);
                 self.state.checked += u64::from(checked);
                 self.state.damaged += damaged.len() as u64;
                 self.state.cursor = next;
@@ -491,7 +497,7 @@ impl BackgroundScheduler {
             (BackgroundTask::SaveScrub, _) => {
                 // A failed save is harmless: a later one replaces it, and at worst part of the pass is repeated after a
                 // restart.
-                self.scrub.since = None;
+                self.is_saving = false;
             }
             (
                 BackgroundTask::Compact,
@@ -504,7 +510,8 @@ impl BackgroundScheduler {
                     ..
                 },
             ) => {
-                self.compaction.finish_step(now, u64::from(windows) + u64::from(moved));
+                let spacing = transfer_time(u64::from(windows) + u64::from(moved), self.compaction_rate);
+                self.budget.finish_step(now, Work::Compaction, spacing);
                 self.moved_blocks += u64::from(moved);
                 self.round_moved |= moved > 0;
                 self.note_damage(damaged);
@@ -512,7 +519,7 @@ impl BackgroundScheduler {
                 self.begins_round = next.is_none();
                 self.cursor = next.unwrap_or(ScrubCursor::START);
                 if self.begins_round && (is_full || !self.round_moved) {
-                    self.compaction.next = now + COMPACT_PAUSE;
+                    self.budget.schedule(Work::Compaction, now + COMPACT_PAUSE);
                 }
             }
             (BackgroundTask::Verify, reply) => self.handle_verified(now, reply),
@@ -526,13 +533,12 @@ impl BackgroundScheduler {
                     _ => self.compact_reads_next = now + COMPACT_READ_PAUSE,
                 }
             }
-            (BackgroundTask::Scrub, _) => self.handle_scrub_failure(now),
+            (BackgroundTask::Scrub, _) => self.fail_step(now, Work::Scrub),
             (BackgroundTask::Compact, reply) => {
-                self.compaction.finish_step(now, 0);
-                self.compaction.next = now + RETRY_PAUSE;
+                self.fail_step(now, Work::Compaction);
                 // Stop compaction on a failed device.
                 if matches!(reply, StoreReply::Failed(StoreError::Poisoned(_))) {
-                    self.compaction.rate = 0;
+                    self.compaction_rate = 0;
                 }
             }
         }
@@ -544,11 +550,20 @@ impl BackgroundScheduler {
             0 => SCRUB_RATE_LOW,
             rate => rate,
         };
-        self.verifications.finish_step(now, &reply, rate);
-        if let StoreReply::Scrubbed { damaged, metadata, .. } = reply {
-            self.note_damage(damaged);
-            self.note_damaged_metadata(metadata);
-        }
+        self.verifications.finish_step(now, &reply);
+        let StoreReply::Scrubbed {
+            checked,
+            damaged,
+            metadata,
+            ..
+        } = reply
+        else {
+            return self.fail_step(now, Work::Verification);
+        };
+        let spacing = transfer_time(checked.into(), rate);
+        self.budget.finish_step(now, Work::Verification, spacing);
+        self.note_damage(damaged);
+        self.note_damaged_metadata(metadata);
     }
 
     fn handle_cleared(&mut self, now: Time, reply: StoreReply) {
@@ -559,19 +574,21 @@ impl BackgroundScheduler {
             ..
         } = reply
         else {
-            self.clearing.finish_step(now, 0);
-            self.clearing.next = now + RETRY_PAUSE;
-            return;
+            return self.fail_step(now, Work::Clearing);
         };
         let blocks = u64::from(windows) + u64::from(moved);
-        self.clearing.finish_step(now, blocks);
+        let spacing = transfer_time(blocks, self.config.compaction_rate);
+        self.budget.finish_step(now, Work::Clearing, spacing);
         self.clears_from += blocks.max(1);
         self.moved_blocks += u64::from(moved);
         self.note_damage(damaged);
     }
 
     fn handle_returned(&mut self, now: Time, reply: StoreReply) {
-        self.homing.finish_step(now, matches!(reply, StoreReply::Failed(_)));
+        if matches!(reply, StoreReply::Failed(_)) {
+            return self.fail_step(now, Work::Homing);
+        }
+        self.budget.finish_step(now, Work::Homing, Duration::ZERO);
         if let StoreReply::Compacted { moved, damaged, .. } = reply {
             self.moved_blocks += u64::from(moved);
             self.note_damage(damaged);
@@ -584,14 +601,20 @@ impl BackgroundScheduler {
             blocks = examined.into();
             self.note_damage(damaged);
         }
-        let load = self.homing.load(now);
-        self.compression
-            .finish_step(now, blocks, self.config.compression_rate, load);
+        let work = self.compressing.take().expect("a step is in flight");
+        let spacing = match (work, self.config.compression_rate) {
+            // A rate of zero stops only the automatic compression of raw data.
+            (Work::RoutineCompression, 0) => transfer_time(blocks, COMPRESSION_RATE_DEFAULT),
+            (Work::RoutineCompression, rate) => transfer_time(blocks, rate),
+            _ => Duration::ZERO,
+        };
+        self.budget.finish_step(now, work, spacing);
     }
 
-    fn handle_scrub_failure(&mut self, now: Time) {
-        self.scrub.finish_step(now, 0);
-        self.scrub.next = now + RETRY_PAUSE;
+    /// Ends a step that has failed, and schedules its retry.
+    fn fail_step(&mut self, now: Time, work: Work) {
+        self.budget.finish_step(now, work, Duration::ZERO);
+        self.budget.schedule(work, now + RETRY_PAUSE);
     }
 
     fn end_pass(&mut self, now: Time) {
@@ -604,9 +627,10 @@ impl BackgroundScheduler {
         };
         self.save = true;
         self.is_expedited = false;
-        self.scrub.next = now + self.config.scrub_interval.saturating_sub(self.pass_age(now));
+        let next = now + self.config.scrub_interval.saturating_sub(self.pass_age(now));
+        self.budget.schedule(Work::Scrub, next);
         // Restore the configured rate, so that a requested pass does not enable a disabled scrub permanently.
-        self.scrub.rate = self.config.scrub_rate;
+        self.scrub_rate_max = self.config.scrub_rate;
     }
 
     /// Records damaged blocks, up to `DAMAGE_MAX`. The next scrub pass finds the rest again.
@@ -640,13 +664,7 @@ impl BackgroundScheduler {
 
     /// Returns the number of background steps in flight.
     pub(super) fn steps_in_flight(&self) -> usize {
-        let steps = [&self.scrub, &self.compaction, &self.clearing];
-        let paced = steps.iter().filter(|pace| pace.since.is_some()).count();
-        paced
-            + self.compacting_reads
-            + usize::from(self.verifications.is_in_flight())
-            + usize::from(self.homing.is_in_flight())
-            + usize::from(self.compression.is_in_flight())
+        self.budget.steps_in_flight() + self.compacting_reads + usize::from(self.is_saving)
     }
 
     pub(super) fn damage(&self) -> &[DamagedBlock] {
@@ -661,7 +679,7 @@ impl BackgroundScheduler {
     pub(super) fn status(&self, now: Time) -> ScrubStatus {
         // An interrupted pass on a device with the scrub disabled waits for an operator, so it does not count as in
         // progress.
-        let cursor = self.state.cursor.filter(|_| self.scrub.rate > 0);
+        let cursor = self.state.cursor.filter(|_| self.scrub_rate_max > 0);
         let has_interval = self.config.scrub_rate > 0 && !self.config.scrub_interval.is_zero();
         ScrubStatus {
             state: ScrubState { cursor, ..self.state },

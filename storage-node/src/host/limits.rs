@@ -255,8 +255,8 @@ pub const COMPACT_READ_PIECE_BLOCKS: u32 = 8;
 pub const FOUND_ONCE_SLOTS: usize = 1 << 16;
 /// Pause of read-triggered compaction after an attempt that lacked free space or failed.
 pub const COMPACT_READ_PAUSE: Duration = Duration::from_secs(1);
-/// Interval over which the load of a device is averaged to pace homing.
-pub const HOMING_LOAD_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval over which the load of a device is averaged to pace background work.
+pub const CLIENT_LOAD_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum pause between two steps of homing. A step without I/O takes no measurable time, but occupies the thread.
 pub const HOMING_PAUSE_MIN: Duration = Duration::from_micros(500);
 /// Maximum pause between two steps of homing, while the device has time for it.
@@ -267,8 +267,11 @@ pub const COMPRESSION_BUSY_PART: u64 = 8;
 pub const COMPRESSION_TIGHT_PART: u64 = 4;
 /// Minimum pause between two steps of compression, in which the thread serves requests.
 pub const COMPRESSION_PAUSE_MIN: Duration = Duration::from_micros(100);
-/// Maximum pause that the load of guests imposes between two steps of compression.
-pub const COMPRESSION_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Factor by which the load of clients counts more for compression. A reader at queue depth 1 is only a small load on
+/// flash, but shares the CPUs with the codec.
+pub const COMPRESSION_LOAD_FACTOR: u64 = 32;
+/// Maximum pause that guests and other background work impose between two steps of any kind but homing.
+pub const STEP_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of replicas that a device verifies for the leader.
 pub const VERIFICATIONS_MAX: usize = cairn_api::limits::VERIFICATIONS_MAX;
 /// Number of scrub steps with damage at which the verification of a replica waits for their repair.

@@ -5,15 +5,14 @@
 mod access;
 mod api;
 mod background;
+mod budget;
 mod compact_read;
-mod compression;
 mod control;
 mod damage;
 mod data;
 mod doubts;
 mod fetch;
 mod frozen;
-mod homing;
 mod late_writes;
 pub mod limits;
 mod load;
@@ -321,7 +320,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 Some(StoreAction::Reply(ticket, reply)) => self.handle_store_reply(ticket, reply),
                 None => {
                     // Building a batch may have found that a write needs compression to free space.
-                    self.background.compression.demand = self.store.compression_demand(self.now);
+                    self.background.compression_demand = self.store.compression_demand(self.now);
                     return self.actions.pop_front();
                 }
             }
@@ -685,14 +684,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn pump(&mut self) {
         self.advance_barriers();
         self.background.note_homing_wanted(self.store.wants_homing());
-        if self.queues.has_repairs() || self.background.homing.is_due(self.now) {
+        if self.queues.has_repairs() || self.background.is_homing_due(self.now) {
             let stalls = self.config.limits.medium == Medium::HardDisk || self.store.profile().stalls_on_flush();
             self.queues.set_copies_stall_guests(stalls);
-            self.background.homing.set_serial(stalls);
+            self.background.budget.load.set_serial(stalls);
         }
         self.queues
             .update_flush_stall(self.now, || self.store.profile().flush_stall());
-        if self.background.compression.begin_step(self.now) {
+        if self.background.begin_compression(self.now) {
             self.submit(
                 None,
                 Task::Background(BackgroundTask::Compress),
@@ -729,12 +728,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
             };
             self.resolve_head(&mut queued);
             self.guard_frozen(&mut queued.work);
-            let is_guest = queued.request.is_some_and(|request| request.class == Class::Guest);
-            self.background.note_request(self.now, is_guest, queued.is_write());
-            if queued.request.is_some() {
-                self.background
-                    .homing
-                    .record_submit(self.now, permit.is_write, permit.size.cost);
+            if permit.is_write {
+                self.background.note_write();
+            }
+            if let Some(request) = &queued.request {
+                let is_guest = request.class == Class::Guest;
+                let load = &mut self.background.budget.load;
+                load.record_submit(self.now, is_guest, permit.is_write, permit.size.cost);
             }
             self.submit(queued.request, queued.task, Some(permit), queued.work);
         }

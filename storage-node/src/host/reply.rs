@@ -21,9 +21,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 .record_completion(self.now, &working, &permit, &reply, self.queues.work_in_store());
             self.queues.complete(self.now, permit);
             if working.request.is_some() {
-                self.background
-                    .homing
-                    .record_completion(self.now, permit.is_write, permit.size.cost);
+                let load = &mut self.background.budget.load;
+                load.record_completion(self.now, permit.is_write, permit.size.cost);
             }
         }
         match working.task {

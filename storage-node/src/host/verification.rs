@@ -14,8 +14,7 @@ use cairn_proto::block::Cursor;
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, Revision, VolumeId};
 use cairn_proto::time::Time;
 
-use super::background::transfer_time;
-use super::limits::{RETRY_PAUSE, VERIFICATIONS_MAX, VERIFY_DAMAGED_SPANS_MAX, VERIFY_REPEAT_PAUSE};
+use super::limits::{VERIFICATIONS_MAX, VERIFY_DAMAGED_SPANS_MAX, VERIFY_REPEAT_PAUSE};
 use crate::store::api::{DamagedMetadata, MetadataKind, ScrubCursor, StoreReply};
 
 /// The leader's request to verify one replica.
@@ -132,7 +131,6 @@ impl Verification {
 #[derive(Clone, Copy, Debug)]
 struct Step {
     from: ScrubCursor,
-    since: Time,
     /// False once the leader has withdrawn or replaced the task.
     is_wanted: bool,
 }
@@ -142,8 +140,6 @@ struct Step {
 pub(super) struct Verifications {
     all: BTreeMap<GroupId, Verification>,
     step: Option<Step>,
-    /// Earliest time of the next step that the rate allows.
-    paced_until: Time,
     /// Earliest time at which any verification has work. It is cached, because the host polls for each request.
     due_at: Option<Time>,
 }
@@ -172,30 +168,22 @@ impl Verifications {
         self.due_at = self.all.values().filter_map(Verification::due_at).min();
     }
 
-    pub(super) fn is_in_flight(&self) -> bool {
-        self.step.is_some()
+    /// Returns the time from which a verification has work, or `None` if all are finished.
+    pub(super) fn due_at(&self) -> Option<Time> {
+        self.due_at
     }
 
-    pub(super) fn next_wake(&self) -> Option<Time> {
-        let due_at = self.due_at.filter(|_| self.step.is_none())?;
-        Some(due_at.max(self.paced_until))
-    }
-
-    /// Starts a step if one is due, and returns the position from which the store is to scrub.
-    pub(super) fn begin_step(&mut self, now: Time) -> Option<ScrubCursor> {
-        self.next_wake().filter(|at| *at <= now)?;
+    /// Starts a step, which must be due, and returns the position from which the store is to scrub.
+    pub(super) fn begin_step(&mut self, now: Time) -> ScrubCursor {
         let mut all = self.all.values_mut();
-        let from = all.find(|it| it.due_at().is_some_and(|at| at <= now))?.begin_step();
-        self.step = Some(Step {
-            from,
-            since: now,
-            is_wanted: true,
-        });
-        Some(from)
+        let due = all.find(|it| it.due_at().is_some_and(|at| at <= now));
+        let from = due.expect("a verification is due").begin_step();
+        self.step = Some(Step { from, is_wanted: true });
+        from
     }
 
-    /// Handles the store's reply to the step in flight. `rate` is in bytes per second.
-    pub(super) fn finish_step(&mut self, now: Time, reply: &StoreReply, rate: u64) {
+    /// Handles the store's reply to the step in flight.
+    pub(super) fn finish_step(&mut self, now: Time, reply: &StoreReply) {
         let step = self.step.take().expect("a step is in flight");
         let StoreReply::Scrubbed {
             checked,
@@ -204,10 +192,8 @@ impl Verifications {
             next,
         } = reply
         else {
-            self.paced_until = now + RETRY_PAUSE;
-            return;
+            return self.update_due();
         };
-        self.paced_until = step.since + transfer_time((*checked).into(), rate);
         // The last step continues into the next replica, whose damage does not count.
         let group = step.from.group;
         let has_damage = damaged.iter().any(|it| it.group == group) || metadata.iter().any(|it| hides(it, group));

@@ -62,6 +62,9 @@ pub struct Flags {
     /// milliseconds. During the lease, the client may read without checking that no other client has taken over the
     /// volume (rule 8).
     pub grant: bool,
+    /// In a request of the repair class: data is at risk, or guests may be waiting, so the device does not hold the
+    /// request in the pauses that it makes for quiet guests (rule DS9). All other limits of the class still apply.
+    pub urgent: bool,
 }
 
 /// The data part of a frame, as buffers of whole blocks. Almost always zero or one buffer.
@@ -211,9 +214,10 @@ impl FrameHeader {
             _ => return Err(DecodeError::Invalid("class")),
         };
         let flags = match reader.u8()? {
-            bits @ 0..=3 => Flags {
+            bits @ 0..=7 => Flags {
                 trace: bits & 1 != 0,
                 grant: bits & 2 != 0,
+                urgent: bits & 4 != 0,
             },
             _ => return Err(DecodeError::Invalid("flags")),
         };
@@ -260,7 +264,7 @@ impl FrameHeader {
         header[4] = FRAME_VERSION;
         header[5] = self.kind;
         header[6] = self.class as u8;
-        header[7] = u8::from(self.flags.trace) | u8::from(self.flags.grant) << 1;
+        header[7] = u8::from(self.flags.trace) | u8::from(self.flags.grant) << 1 | u8::from(self.flags.urgent) << 2;
         header[8..12].copy_from_slice(&self.control_bytes.to_le_bytes());
         header[12..16].copy_from_slice(&self.data_bytes.to_le_bytes());
         header[16..24].copy_from_slice(&self.correlation.0.to_le_bytes());

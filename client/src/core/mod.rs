@@ -481,6 +481,7 @@ impl ClientCore {
                 to,
                 request,
                 class,
+                is_urgent,
                 mut message,
             } => {
                 // A seal goes to a single device, whose connection may still use an older key. The capability must
@@ -494,7 +495,8 @@ impl ClientCore {
                 // Mark a repair worker's traffic, so that devices serve guests first.
                 let class = if volume.is_repair { Class::Repair } else { class };
                 let correlation = self.correlation();
-                let envelope = envelope(correlation, class, message);
+                let mut envelope = envelope(correlation, class, message);
+                envelope.flags.urgent = is_urgent;
                 self.send(&to, (handle, request), envelope);
             }
             replication::Action::Done { op, result } => {

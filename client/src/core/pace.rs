@@ -30,6 +30,11 @@ pub struct PaceLimits {
     pub rate_max: u64,
     /// Maximum tolerated increase in guest latency due to repair copies, in percent.
     pub slowdown_percent: u64,
+    /// The same for quiet guests. Each wait for a CPU adds much to their short latency, so the lower figure would leave
+    /// a rebuild a tenth of its rate.
+    pub quiet_slowdown_percent: u64,
+    /// Average number of operations in flight below which guests count as quiet.
+    pub quiet_ops_max: u32,
     /// Minimum number of guest operations in an interval for guests to count as active.
     pub ops_min: u64,
     /// Number of consecutive intervals without an active guest after which copies are no longer limited.
@@ -50,6 +55,8 @@ impl PaceLimits {
         rate_start: 8192,
         rate_max: 512 * 1024,
         slowdown_percent: 25,
+        quiet_slowdown_percent: 100,
+        quiet_ops_max: 3,
         ops_min: 5,
         idle_intervals: 2,
         run_intervals: 30,
@@ -140,7 +147,7 @@ impl Governor {
             GovernorState::Run(count) if count >= self.limits.run_intervals => GovernorState::Pause(0),
             GovernorState::Run(count) => match self.slowdown(load) {
                 Some(percent) => {
-                    self.adjust(percent);
+                    self.adjust(percent, load);
                     GovernorState::Run(count + 1)
                 }
                 // The guests' workload has changed, so measure the baseline again.
@@ -176,9 +183,14 @@ impl Governor {
         Some(u64::try_from(percent).unwrap_or(u64::MAX))
     }
 
-    fn adjust(&mut self, percent: u64) {
+    fn adjust(&mut self, percent: u64, load: &GuestLoad) {
         let limits = &self.limits;
-        let rate = if percent > limits.slowdown_percent {
+        let took: u128 = load.kinds.iter().map(|tally| u128::from(tally.nanos)).sum();
+        let tolerated = match took < (limits.interval * limits.quiet_ops_max).as_nanos() {
+            true => limits.quiet_slowdown_percent,
+            false => limits.slowdown_percent,
+        };
+        let rate = if percent > tolerated {
             self.rate - self.rate / 4
         } else {
             self.rate + (limits.rate_min / 2).max(1)
@@ -305,7 +317,7 @@ mod tests {
                 pace,
                 base_us,
                 doubles_at,
-                ops: 500,
+                ops: 5000,
                 copied: 0,
             }
         }
@@ -377,6 +389,20 @@ mod tests {
         // A quarter slower is ten thousand blocks a second.
         let rate = (world.copied - before) / 60;
         assert!((6_000..=10_500).contains(&rate), "{rate} blocks a second");
+    }
+
+    #[test]
+    fn copies_may_double_the_latency_of_a_quiet_guest() {
+        let mut world = World::new(200, 40_000);
+        world.ops = 250;
+        world.intervals(300);
+        let before = world.copied;
+        let slowdown = (0..600).map(|_| world.interval()).sum::<u64>() / 600;
+        let rate = (world.copied - before) / 60;
+        assert!(
+            rate > 25_000 && slowdown <= 100,
+            "{rate} blocks a second, {slowdown} percent slower"
+        );
     }
 
     #[test]

@@ -458,11 +458,11 @@ fn envelope() -> impl Strategy<Value = Envelope> {
         other()
     ];
     let class = prop_oneof![Just(Class::Guest), Just(Class::Repair), Just(Class::Scrub)];
-    (any::<u64>(), class, any::<(bool, bool, u64)>(), message).prop_map(
-        |(correlation, class, (trace, grant, trace_id), message)| Envelope {
+    (any::<u64>(), class, any::<(bool, bool, bool, u64)>(), message).prop_map(
+        |(correlation, class, (trace, grant, urgent, trace_id), message)| Envelope {
             correlation: Correlation(correlation),
             class,
-            flags: Flags { trace, grant },
+            flags: Flags { trace, grant, urgent },
             trace_id,
             message,
         },

@@ -265,6 +265,8 @@ pub enum Action {
         request: RequestId,
         /// Traffic class for I/O scheduling.
         class: Class,
+        /// The value for [`Flags::urgent`](crate::frame::Flags::urgent).
+        is_urgent: bool,
         message: Message,
     },
     /// Send a request to the metadata service. The caller must pass back the result as exactly one [`Event::Meta`];

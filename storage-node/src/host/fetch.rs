@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use cairn_proto::card::DeviceCard;
-use cairn_proto::frame::Class;
+use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{ClientId, CommitSeq, Correlation, DeviceId, GroupId, VolumeId};
 use cairn_proto::message::{
     Envelope, Failed, FailureKind, Fetch, Hello, Holder, Message, PeerLimits, Purpose, ReadResponse, features,
@@ -301,12 +301,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
             limits: PeerLimits::default(),
             capability: Some(capability),
         };
-        self.send_peer(id, Correlation(0), Message::Hello(hello));
+        self.send_peer(id, Correlation(0), false, Message::Hello(hello));
     }
 
-    fn send_peer(&mut self, peer: PeerId, correlation: Correlation, message: Message) {
+    fn send_peer(&mut self, peer: PeerId, correlation: Correlation, urgent: bool, message: Message) {
         let envelope = Envelope {
             class: Class::Repair,
+            flags: Flags {
+                urgent,
+                ..Flags::default()
+            },
             ..Envelope::new(correlation, message)
         };
         self.actions.push_back(HostAction::SendPeer { peer, envelope });
@@ -391,13 +395,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 let correlation = Correlation(fetches.next_correlation);
                 fetches.bytes_in_flight += bytes;
                 let read = pending.fetch.read();
+                let urgent = pending.request.flags.urgent;
                 let sent = InFlightRead {
                     sent_at: self.now,
                     pending: Some(pending),
                     bytes,
                 };
                 peer.sent.insert(correlation, sent);
-                self.send_peer(id, correlation, Message::Read(read));
+                self.send_peer(id, correlation, urgent, Message::Read(read));
             }
         }
     }

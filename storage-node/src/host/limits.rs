@@ -267,11 +267,45 @@ pub const COMPRESSION_BUSY_PART: u64 = 8;
 pub const COMPRESSION_TIGHT_PART: u64 = 4;
 /// Minimum pause between two steps of compression, in which the thread serves requests.
 pub const COMPRESSION_PAUSE_MIN: Duration = Duration::from_micros(100);
+/// Scheduling cost of the queued repair requests, about their number of blocks, from which no further block is fetched.
+/// It bounds the memory of fetched data that waits for the store.
+pub const FETCH_BACKLOG_COST_MAX: u64 = 16 << 10;
+/// Beside an active guest, routine compression takes at most one part in this many of the time, however low the load.
+pub const COMPRESSION_ACTIVE_PART: u64 = 6;
+/// Number of guests' requests in a second from which a guest counts as active for that purpose.
+pub const ACTIVE_GUEST_REQUESTS_MIN: u64 = 6;
 /// Factor by which the load of clients counts more for compression. A reader at queue depth 1 is only a small load on
 /// flash, but shares the CPUs with the codec.
 pub const COMPRESSION_LOAD_FACTOR: u64 = 32;
 /// Maximum pause that guests and other background work impose between two steps of any kind but homing.
 pub const STEP_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Length of the cycles in which background work yields to quiet guests (rule DS9). Its pause must outlast what a
+/// mirror's round has in flight, and stay well below the 500 ms after which clients repeat the read of a snapshot.
+pub const YIELD_CYCLE: Duration = Duration::from_millis(300);
+/// Time at the start of each cycle in which yielding work runs.
+pub const YIELD_RUN: Duration = Duration::from_millis(135);
+/// Time at the end of a run, and at the end of a pause, in which a trial measures the guests.
+pub const YIELD_MEASURED: Duration = Duration::from_millis(100);
+/// Change of the wall clock from which the cycles are aligned with it anew.
+pub const CLOCK_STEP_MIN: Duration = Duration::from_millis(2);
+/// Number of quiet guests' requests in a cycle below which no work yields. Fewer can't be compared, and gain little.
+pub const YIELD_REQUESTS_MIN: u64 = 16;
+/// Time without a quiet guest's request after which a pause ends. The guest may be waiting for the paused work.
+pub const YIELD_GUEST_KEPT: Duration = Duration::from_millis(50);
+/// Time for which a device counts as having work that can yield, after the last of it has started.
+pub const YIELD_WORK_KEPT: Duration = Duration::from_secs(2);
+/// Number of cycles that must have had both work and quiet guests before a trial begins. Short work never pauses.
+pub const TRIAL_AFTER_CYCLES: u32 = 2;
+/// Number of cycles in a trial. With several, the trials of devices overlap even if they begin one cycle apart.
+pub const TRIAL_CYCLES: u32 = 3;
+/// Shortest and longest interval between trials that show no harm, in cycles. It doubles after each.
+pub const TRIAL_GAP_CYCLES: (u64, u64) = (8, 128);
+/// Time of quiet guests' requests beside background work, in percent of their usual time, above which the work yields.
+pub const SLOWDOWN_BEGIN_PERCENT: u64 = 200;
+/// The same figure for work that yields already. It is lower, so that noise does not end the yielding.
+pub const SLOWDOWN_END_PERCENT: u64 = 150;
+/// Rise of the mean service time that never counts as harm, because it is small beside a round trip.
+pub const SLOWDOWN_TIME_MIN: Duration = Duration::from_micros(50);
 /// Maximum number of replicas that a device verifies for the leader.
 pub const VERIFICATIONS_MAX: usize = cairn_api::limits::VERIFICATIONS_MAX;
 /// Number of scrub steps with damage at which the verification of a replica waits for their repair.
@@ -297,6 +331,11 @@ const _: () = assert!(
 const _: () = assert!(
     STEP_BLOCKS_MIN >= 2 * SCRUB_MAP_PAGES_MAX as u64,
     "the free-space map is read at the rate of the scrub"
+);
+const _: () = assert!(
+    YIELD_MEASURED.as_nanos() <= YIELD_RUN.as_nanos()
+        && YIELD_RUN.as_nanos() + YIELD_MEASURED.as_nanos() < YIELD_CYCLE.as_nanos(),
+    "the measurements fit into the run and into the pause"
 );
 const _: () = assert!(GUEST_SHARE.is_multiple_of(REPAIR_SHARE) && GUEST_SHARE.is_multiple_of(SCRUB_SHARE));
 const _: () = assert!(FRAME_DATA_BYTES_MAX as u64 <= REQUEST_BYTES_IN_FLIGHT_MAX);

@@ -260,6 +260,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
+    /// Tells the host the exact wall-clock time at `now`, since the Unix epoch, so that it pauses background work
+    /// together with the devices of other machines (rule DS9). Without it, only hosts that share `now` do so.
+    pub fn set_wall_clock(&mut self, now: Time, unix_time: Duration) {
+        self.background.budget.feedback.set_wall_clock(now, unix_time);
+    }
+
     /// Processes one event. The resulting actions are collected with `poll_action`.
     pub fn handle(&mut self, now: Time, event: HostEvent) {
         self.now = now;
@@ -688,6 +694,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let stalls = self.config.limits.medium == Medium::HardDisk || self.store.profile().stalls_on_flush();
             self.queues.set_copies_stall_guests(stalls);
             self.background.budget.load.set_serial(stalls);
+            let pause_end = self.background.budget.feedback.pause_end(self.now);
+            self.queues.pause_repairs(pause_end);
         }
         self.queues
             .update_flush_stall(self.now, || self.store.profile().flush_stall());
@@ -728,6 +736,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             };
             self.resolve_head(&mut queued);
             self.guard_frozen(&mut queued.work);
+            if permit.can_yield {
+                self.background.budget.feedback.record_work(self.now);
+            }
             if permit.is_write {
                 self.background.note_write();
             }
@@ -802,6 +813,10 @@ impl Job for QueuedRequest {
 
     fn is_list(&self) -> bool {
         matches!(self.work, StoreRequest::Collect { .. })
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.request.as_ref().is_some_and(|request| request.flags.urgent)
     }
 }
 

@@ -20,7 +20,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.load
                 .record_completion(self.now, &working, &permit, &reply, self.queues.work_in_store());
             self.queues.complete(self.now, permit);
-            if working.request.is_some() {
+            if let Some(request) = &working.request {
+                if permit.is_quiet {
+                    let took = self.now.saturating_since(request.arrived);
+                    self.background.budget.feedback.record_quiet_request(self.now, took);
+                }
                 let load = &mut self.background.budget.load;
                 load.record_completion(self.now, permit.is_write, permit.size.cost);
             }

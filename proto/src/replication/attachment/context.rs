@@ -130,6 +130,7 @@ impl Context {
         devices: Vec<crate::ids::DeviceId>,
         to: SlotMask,
         class: Class,
+        is_urgent: bool,
         message: Message,
         purpose: Purpose,
     ) -> RequestId {
@@ -138,6 +139,7 @@ impl Context {
             to: devices,
             request,
             class,
+            is_urgent,
             message,
         });
         request

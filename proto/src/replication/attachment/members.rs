@@ -358,6 +358,7 @@ impl Context {
             devices,
             SlotMask::one(Slot::default()),
             Class::Guest,
+            false,
             message,
             Purpose::Device(m, query),
         )

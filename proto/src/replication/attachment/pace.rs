@@ -2,6 +2,7 @@
 //! the rate ([`Pace`]) based on guest latency ([`GuestLoad`]).
 //!
 //! Copies made while a group compares its replicas at attach are not throttled, because guests are waiting for them.
+//! Nor are those of a group that has one replica left.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -173,8 +174,9 @@ impl Context {
         self.pace.optional_paused_until = until;
     }
 
-    /// Returns true if `group` may start a background copy now. If not, the group is woken up when it may.
-    pub(crate) fn may_copy(&mut self, group: GroupIndex, purpose: CopyPurpose) -> bool {
+    /// Returns true if `group` may start a background copy now. If not, the group is woken up when it may. The
+    /// client's [`Pace`] applies only if `is_paced`, but the pauses for slow members always do.
+    pub(crate) fn may_copy(&mut self, group: GroupIndex, purpose: CopyPurpose, is_paced: bool) -> bool {
         self.pace.load.copying = true;
         if !std::mem::replace(&mut self.pace.copying_reported, true) {
             self.actions.push_back(Action::Copying);
@@ -185,7 +187,11 @@ impl Context {
             CopyPurpose::Optional => self.pace.optional_paused_until,
         };
         let paused_until = paused_until.min(next_unpaused_time(self.now, self.limits.eject_after));
-        let at = match self.pace.bucket.may_copy(self.now) {
+        let allowed = match is_paced {
+            true => self.pace.bucket.may_copy(self.now),
+            false => Ok(()),
+        };
+        let at = match allowed {
             Ok(()) if paused_until <= self.now => return true,
             Ok(()) => paused_until,
             Err(at) => at.max(paused_until),

@@ -123,7 +123,7 @@ impl Group {
                 .holes
                 .run_from(step.range.chunk(), cx.views.table.oldest(), 0, BLOCKS_PER_CHUNK);
             if let Some(range) = holes.and_then(|(_, run)| run.intersection(&step.range)) {
-                if cx.may_copy(self.index, CopyPurpose::Optional) {
+                if cx.may_copy(self.index, CopyPurpose::Optional, true) {
                     let read = self.read_origin(cx, range);
                     self.flatten.step.as_mut().expect("it was there").reading = Some((read, range));
                 }

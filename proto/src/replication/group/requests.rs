@@ -61,7 +61,21 @@ impl Group {
     ) -> RequestId {
         let devices = to.iter().map(|slot| cx.members[self.member_at(slot)].device);
         let devices = devices.collect();
-        cx.send(devices, to, class, message, Purpose::Group(self.index, query))
+        let is_urgent = class == Class::Repair && self.is_urgent(cx, query);
+        let purpose = Purpose::Group(self.index, query);
+        cx.send(devices, to, class, is_urgent, message, purpose)
+    }
+
+    /// Returns true if devices must not hold the repair request `query` for the sake of quiet guests (rule DS9). Guests
+    /// wait for a group that is not served, and reads may wait for the blocks that an in-sync member lacks.
+    fn is_urgent(&self, cx: &Context, query: GroupQuery) -> bool {
+        let fills_member_in_sync = match query {
+            GroupQuery::CopyRead { target, .. }
+            | GroupQuery::CopyFetch { target, .. }
+            | GroupQuery::CopyWrite { target, .. } => self.in_sync.contains(target),
+            _ => false,
+        };
+        fills_member_in_sync || !self.phase.is_serving() || self.has_one_replica_left(cx)
     }
 
     /// Converts `slot`, a device's index within this group, to its index among all devices of the volume.

@@ -172,7 +172,18 @@ fn rebuild_copies_obey_rate_limit_and_pause() {
     let began = world.now;
     world.run_until("all is copied", |world| world.is_complete(0));
     assert!(world.now.saturating_since(began) < Duration::from_secs(5));
+    assert_eq!(world.urgent_copies, 0, "two replicas were left");
     world.check_convergence();
+}
+
+#[test]
+fn copies_of_a_group_with_one_replica_left_ignore_the_pace_and_are_urgent() {
+    let mut world = with_one_of_two_lost();
+    world.pace(0, Pace::Paused);
+    world.submit(0, range(3, 1), true);
+    exchange(&mut world, 0, 1);
+    check_exchanged(&mut world, 0, 0);
+    assert!(world.urgent_copies > 0);
 }
 
 #[test]

@@ -102,6 +102,8 @@ pub(super) struct World {
     pub(super) ends_waits: bool,
     /// Messages that reached a device, by name.
     pub(super) arrived: BTreeMap<&'static str, u64>,
+    /// Number of copies and fetches that were sent as urgent.
+    pub(super) urgent_copies: u64,
     /// A device that takes nothing in, and whose connections stand.
     pub(super) frozen: Option<usize>,
     /// What devices are to read from each other.
@@ -141,6 +143,7 @@ impl World {
             may_be_lost: false,
             ends_waits: false,
             arrived: BTreeMap::new(),
+            urgent_copies: 0,
             frozen: None,
             fetches: Vec::new(),
             cut: BTreeSet::new(),
@@ -238,8 +241,14 @@ impl World {
         while let Some(action) = self.holders[h].coordinator.poll_action() {
             match action {
                 Action::Send {
-                    to, request, message, ..
+                    to,
+                    request,
+                    is_urgent,
+                    message,
+                    ..
                 } => {
+                    self.urgent_copies +=
+                        u64::from(is_urgent && matches!(message, Message::Copy(_) | Message::Fetch(_)));
                     for device in to {
                         let d = self.devices.iter().position(|other| other.id == device).unwrap();
                         let link = &mut self.holders[h].links[d];

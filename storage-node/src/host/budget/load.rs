@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_proto::time::Time;
 
 use super::FULL;
-use crate::host::limits::{CLIENT_LOAD_INTERVAL, COMPACT_GUEST_REQUESTS_MAX, Medium};
+use crate::host::limits::{ACTIVE_GUEST_REQUESTS_MIN, CLIENT_LOAD_INTERVAL, COMPACT_GUEST_REQUESTS_MAX, Medium};
 
 /// The part of a device's time that clients' requests take, and the number of guests' requests.
 #[derive(Debug)]
@@ -75,6 +75,13 @@ impl ClientLoad {
     pub(in crate::host) fn are_guests_idle(&mut self, now: Time) -> bool {
         self.rotate_seconds(now);
         self.guest_requests.0 + self.guest_requests.1 <= COMPACT_GUEST_REQUESTS_MAX
+    }
+
+    /// Whether a guest is at work on the device's volumes. A member that gets none of a guest's reads still gets about
+    /// ten trial reads a second (rule RD2).
+    pub(super) fn has_active_guest(&mut self, now: Time) -> bool {
+        self.rotate_seconds(now);
+        self.guest_requests.0.max(self.guest_requests.1) >= ACTIVE_GUEST_REQUESTS_MIN
     }
 
     /// Returns the recent average load, as a fraction of [`FULL`].

@@ -4,7 +4,10 @@
 //! The load of clients gives each kind an *allowance*: the share of the time that it may take if it runs alone. What
 //! the other kinds take is deducted from that, so all together take about as much as the largest allowance. A kind
 //! always keeps the part of its allowance that its weight gives it, so none starves.
+//!
+//! Routine compression and repair traffic also pause when [`feedback`] finds that they slow quiet guests.
 
+mod feedback;
 mod load;
 #[cfg(test)]
 mod tests;
@@ -13,11 +16,13 @@ use std::time::Duration;
 
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use feedback::Feedback;
 use load::ClientLoad;
 
 use super::limits::{
-    CLIENT_LOAD_INTERVAL, COMPRESSION_BUSY_PART, COMPRESSION_LOAD_FACTOR, COMPRESSION_PAUSE_MIN,
-    COMPRESSION_TIGHT_PART, HOMING_PAUSE_MAX, HOMING_PAUSE_MIN, Medium, STEP_BLOCKS_MIN, STEP_PAUSE_MAX,
+    CLIENT_LOAD_INTERVAL, COMPRESSION_ACTIVE_PART, COMPRESSION_BUSY_PART, COMPRESSION_LOAD_FACTOR,
+    COMPRESSION_PAUSE_MIN, COMPRESSION_TIGHT_PART, HOMING_PAUSE_MAX, HOMING_PAUSE_MIN, Medium, STEP_BLOCKS_MIN,
+    STEP_PAUSE_MAX,
 };
 
 /// All of a device's time. Loads and shares are fractions of this.
@@ -63,13 +68,18 @@ impl Work {
         }
     }
 
-    /// Returns the share of the time that this kind may take if it runs alone beside the clients' `load` (rules HM6 and
+    /// Returns the share of the time that this kind may take if it runs alone beside the `clients` (rules HM6 and
     /// CP10).
-    fn allowance(self, load: u64) -> u64 {
+    fn allowance(self, now: Time, clients: &mut ClientLoad) -> u64 {
+        let load = clients.average(now);
         let unused_cpu = FULL.saturating_sub(load * COMPRESSION_LOAD_FACTOR);
         match self {
             Work::Homing if load == 0 => FULL / 2,
             Work::Homing => (FULL / 2).saturating_sub(load) / 2,
+            // The guest may read from another device, and still share the CPUs with this one's codec.
+            Work::RoutineCompression if clients.has_active_guest(now) => {
+                unused_cpu.clamp(FULL / COMPRESSION_BUSY_PART, FULL / COMPRESSION_ACTIVE_PART)
+            }
             Work::RoutineCompression => unused_cpu.max(FULL / COMPRESSION_BUSY_PART),
             Work::TightCompression => unused_cpu.max(FULL / COMPRESSION_TIGHT_PART),
             Work::BlockingCompression => FULL,
@@ -96,6 +106,7 @@ impl Work {
 #[derive(Debug)]
 pub(super) struct Budget {
     pub(super) load: ClientLoad,
+    pub(super) feedback: Feedback,
     /// Indexed by `Work as usize`.
     accounts: [Account; Work::ALL.len()],
 }
@@ -123,6 +134,7 @@ impl Budget {
         };
         Budget {
             load: ClientLoad::new(now, medium),
+            feedback: Feedback::new(now),
             accounts: [account; Work::ALL.len()],
         }
     }
@@ -155,9 +167,16 @@ impl Budget {
         if !self.is_ready(now, work) {
             return false;
         }
-        if work.allowance(self.load.average(now)) == 0 {
+        if work.allowance(now, &mut self.load) == 0 {
             self.schedule(work, now + CLIENT_LOAD_INTERVAL);
             return false;
+        }
+        if work == Work::RoutineCompression {
+            if let Some(end) = self.feedback.pause_end(now) {
+                self.schedule(work, end);
+                return false;
+            }
+            self.feedback.record_work(now);
         }
         self.accounts[work as usize].since = Some(now);
         true
@@ -180,7 +199,7 @@ impl Budget {
 
     /// Returns the share of the time that `work` may take beside the clients and the other kinds.
     fn share(&mut self, now: Time, work: Work) -> u64 {
-        let allowance = work.allowance(self.load.average(now));
+        let allowance = work.allowance(now, &mut self.load);
         if work == Work::BlockingCompression {
             return allowance;
         }

@@ -1,6 +1,7 @@
 //! The shares that kinds of background work get, alone and together, in simulated time.
 
 use super::*;
+use crate::host::limits::YIELD_RUN;
 
 /// Returns the percentage of ten seconds that each of `works` takes in steps of 1 ms, beside one request that is in the
 /// store for `busy_percent` of each millisecond.
@@ -89,9 +90,42 @@ fn compression_rate_follows_setting_load_and_space_pressure() {
 }
 
 #[test]
+fn trial_reads_of_a_guest_slow_routine_compression_but_a_single_read_does_not() {
+    let pauses = [1, 10].map(|reads| {
+        let mut budget = Budget::new(Time::ZERO, Medium::Flash);
+        for read in 0..reads {
+            let now = Time::ZERO + Duration::from_millis(read * 100);
+            budget.load.record_submit(now, true, false, 1);
+            budget.load.record_completion(now, false, 1);
+        }
+        pause_ms(&mut budget, Work::RoutineCompression, 1000, Duration::ZERO)
+    });
+    assert_eq!(pauses, [0, 50]);
+}
+
+#[test]
 fn work_that_has_ended_no_longer_reduces_the_share_of_other_work() {
     let mut budget = Budget::new(Time::ZERO, Medium::Flash);
     assert_eq!(pause_ms(&mut budget, Work::Scrub, 0, Duration::ZERO), 0);
     assert_eq!(pause_ms(&mut budget, Work::Homing, 10, Duration::ZERO), 20);
     assert_eq!(pause_ms(&mut budget, Work::Homing, 100, Duration::ZERO), 10);
+}
+
+#[test]
+fn only_routine_compression_pauses_for_quiet_guests() {
+    let mut budget = Budget::new(Time::ZERO, Medium::Flash);
+    let mut now = Time::ZERO;
+    assert!(budget.begin_step(now, Work::RoutineCompression));
+    budget.finish_step(now, Work::RoutineCompression, Duration::ZERO);
+    while budget.feedback.pause_end(now).is_none() {
+        assert!(now < Time::ZERO + YIELD_RUN * 20, "a trial begins");
+        now += Duration::from_millis(1);
+        budget.feedback.record_quiet_request(now, Duration::ZERO);
+    }
+    let paused = Work::ALL.into_iter().filter(|work| !budget.begin_step(now, *work));
+    assert_eq!(Vec::from_iter(paused), [Work::RoutineCompression]);
+    assert_eq!(
+        budget.ready_at(Work::RoutineCompression),
+        budget.feedback.pause_end(now)
+    );
 }

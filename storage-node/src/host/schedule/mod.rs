@@ -41,6 +41,8 @@ pub(super) trait Job {
     fn is_write(&self) -> bool;
     /// Whether the request lists the block versions of a replica.
     fn is_list(&self) -> bool;
+    /// Whether the client has exempted the request from the pauses of rule DS9.
+    fn is_urgent(&self) -> bool;
 }
 
 /// Request count, bytes and scheduling cost of one request, or their sums over several.
@@ -52,6 +54,8 @@ pub(super) struct Size {
     pub(super) cost: u64,
     /// Blocks of long discards beyond `cost`. They move no data, and count only in the turns of volumes (rule DS8).
     excess_blocks: u64,
+    /// Number of urgent requests.
+    urgent: usize,
 }
 
 /// Token for a request in flight in the store. It must be returned through [`Scheduler::complete`].
@@ -68,6 +72,8 @@ pub(super) struct Permit {
     is_limited: bool,
     /// Whether the request is that of a guest with little I/O outstanding.
     pub(super) is_quiet: bool,
+    /// Whether the request is of a kind that waits in the pauses of rule DS9.
+    pub(super) can_yield: bool,
 }
 
 /// The I/O scheduler of one device. It queues requests by volume and traffic class, and tracks those in flight in the
@@ -96,6 +102,8 @@ pub(super) struct Scheduler<T> {
     /// The share of time of the other repair requests. Applies only if `copies_stall_guests`.
     copies: DutyCycle,
     copies_stall_guests: bool,
+    /// End of the pause in which repair requests yield to quiet guests, if there is one.
+    repair_pause_end: Option<Time>,
     shares: Shares,
 }
 
@@ -143,6 +151,7 @@ impl<T: Job> Scheduler<T> {
             listings: DutyCycle::default(),
             copies: DutyCycle::default(),
             copies_stall_guests: false,
+            repair_pause_end: None,
             shares: Shares::default(),
         }
     }
@@ -179,6 +188,12 @@ impl<T: Job> Scheduler<T> {
         self.copies_stall_guests = stalls;
     }
 
+    /// Holds back repair requests until `end` (rule DS9), except in queues with an urgent one. Copies that stall guests
+    /// have their own pauses, and get no further ones.
+    pub(super) fn pause_repairs(&mut self, end: Option<Time>) {
+        self.repair_pause_end = end;
+    }
+
     /// Updates the time for which a flush holds up all other I/O of the device. Calls `measure` only when the queue
     /// depth limit is about to be recomputed, to keep it off the path of each request.
     pub(super) fn update_flush_stall(&mut self, now: Time, measure: impl FnOnce() -> Duration) {
@@ -204,6 +219,7 @@ impl<T: Job> Scheduler<T> {
             bytes: item.bytes(),
             cost: self.medium.cost(blocks),
             excess_blocks: blocks.saturating_sub(FRAME_BLOCKS_MAX).into(),
+            urgent: usize::from(item.is_urgent()),
         };
         self.lanes[class as usize].queues.push(volume, size, item);
         self.waiting += 1;
@@ -275,14 +291,18 @@ impl<T: Job> Scheduler<T> {
             return None;
         }
         let class = lane.class;
-        let pauses = |item: &T| match class {
+        let pauses = |item: &T, has_urgent: bool| match class {
             Class::Repair if item.is_list() => !self.listings.allow(now),
-            Class::Repair => self.copies_stall_guests && !self.copies.allow(now),
+            Class::Repair if self.copies_stall_guests => !self.copies.allow(now),
+            // A queue keeps its order, so the requests ahead of an urgent one must go too.
+            Class::Repair => !has_urgent && self.repair_pause_end.is_some_and(|end| now < end),
             Class::Guest | Class::Scrub => false,
         };
         let next = lane.queues.next(
             has_room,
-            |volume, item| (has_room || !self.depth.is_heavy(volume)) && !pauses(item) && !blocked(item),
+            |volume, item, has_urgent| {
+                (has_room || !self.depth.is_heavy(volume)) && !pauses(item, has_urgent) && !blocked(item)
+            },
             // Weights apply only to guest I/O: a low weight must not keep a volume degraded for longer.
             |volume, cost| {
                 if class == Class::Guest {
@@ -329,6 +349,7 @@ impl<T: Job> Scheduler<T> {
             is_list,
             is_limited,
             is_quiet: !is_limited,
+            can_yield: class == Class::Repair && !is_list && size.urgent == 0,
         }
     }
 
@@ -361,6 +382,7 @@ impl<T: Job> Scheduler<T> {
         let times = [
             self.repair_throttle.held_until(now),
             self.listings.next_wake(now),
+            self.repair_pause_end.filter(|end| *end > now),
             self.copies.next_wake(now).filter(|_| self.copies_stall_guests),
         ];
         times.into_iter().flatten().min().filter(|_| self.has_repairs())
@@ -380,6 +402,7 @@ impl std::ops::AddAssign for Size {
         self.bytes += other.bytes;
         self.cost += other.cost;
         self.excess_blocks += other.excess_blocks;
+        self.urgent += other.urgent;
     }
 }
 
@@ -389,5 +412,6 @@ impl std::ops::SubAssign for Size {
         self.bytes -= other.bytes;
         self.cost -= other.cost;
         self.excess_blocks -= other.excess_blocks;
+        self.urgent -= other.urgent;
     }
 }

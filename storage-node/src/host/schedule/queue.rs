@@ -35,6 +35,8 @@ struct Queue<T> {
     backlog: u64,
     /// Request cost, scaled by the volume's weight, that the volume has dequeued in its current round-robin turn.
     used: u64,
+    /// Number of urgent requests among `items`.
+    urgent: usize,
 }
 
 /// A request dequeued by the round-robin scheduler.
@@ -88,14 +90,17 @@ impl<T> RoundRobin<T> {
                 items: std::mem::take(&mut self.spare),
                 backlog: 0,
                 used: 0,
+                urgent: 0,
             }
         });
         queue.backlog += size.cost;
+        queue.urgent += size.urgent;
         queue.items.push_back((size, item));
     }
 
     /// Dequeues the next request in round-robin order. A volume whose first request fails `may_go` is skipped, but
-    /// keeps its turn. `charge` scales a request's cost by its volume's weight.
+    /// keeps its turn. `may_go` also learns whether the volume's queue has an urgent request. `charge` scales a
+    /// request's cost by its volume's weight.
     ///
     /// The round number advances only if `in_turn` is set, meaning that no volume is being held back by the queue depth
     /// limit. Otherwise a lightly loaded guest, which bypasses that limit, would use up the rounds that heavy guests
@@ -103,13 +108,13 @@ impl<T> RoundRobin<T> {
     pub(super) fn next(
         &mut self,
         in_turn: bool,
-        may_go: impl Fn(VolumeId, &T) -> bool,
+        may_go: impl Fn(VolumeId, &T, bool) -> bool,
         charge: impl Fn(VolumeId, u64) -> u64,
     ) -> Option<DequeuedRequest<T>> {
-        let at = self
-            .order
-            .iter()
-            .position(|(_, volume)| may_go(*volume, &self.queues[volume].items[0].1))?;
+        let at = self.order.iter().position(|(_, volume)| {
+            let queue = &self.queues[volume];
+            may_go(*volume, &queue.items[0].1, queue.urgent > 0)
+        })?;
         if in_turn {
             self.round = self.round.max(self.order[at].0);
         }
@@ -130,6 +135,7 @@ impl<T> RoundRobin<T> {
         let (size, item) = queue.items.pop_front().expect("a queue is never empty");
         queue.used += charge(volume, size.cost + size.excess_blocks);
         queue.backlog -= size.cost;
+        queue.urgent -= size.urgent;
         let backlog = queue.backlog;
         let ends_turn = queue.used >= self.quantum;
         if ends_turn {
@@ -168,6 +174,7 @@ impl<T> RoundRobin<T> {
             for (size, item) in std::mem::take(&mut queue.items) {
                 if matches(&item) {
                     queue.backlog -= size.cost;
+                    queue.urgent -= size.urgent;
                     taken.push(item);
                 } else {
                     queue.items.push_back((size, item));

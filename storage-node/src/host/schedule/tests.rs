@@ -8,6 +8,8 @@ use crate::testing::Prng;
 
 /// A request of so many blocks stands for a list.
 const LIST: u32 = 255;
+/// A request of so many blocks is urgent.
+const URGENT: u32 = 63;
 
 #[derive(Clone, Copy, Debug)]
 struct Write {
@@ -28,6 +30,10 @@ impl Job for Write {
 
     fn is_list(&self) -> bool {
         self.blocks == LIST
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.blocks == URGENT
     }
 }
 
@@ -430,4 +436,35 @@ fn scheduler_charges_a_large_discard_by_its_block_count() {
     }
     let first = std::iter::from_fn(|| scheduler.next(Time::ZERO, |_| false)).take(60);
     assert_eq!(first.filter(|(write, _)| write.sender == 0).count(), 1);
+}
+
+#[test]
+fn pause_holds_repairs_except_up_to_an_urgent_request_of_their_volume() {
+    let mut scheduler = Scheduler::new(Time::ZERO, &HostLimits::default());
+    let end = Time::ZERO + Duration::from_millis(50);
+    scheduler.pause_repairs(Some(end));
+    for (sender, blocks) in [(0, 1), (1, 2), (1, URGENT), (1, 3)] {
+        let sent = Time::ZERO;
+        let write = Write { sender, blocks, sent };
+        scheduler.push((VolumeId(sender as u64), Class::Repair), blocks, write);
+    }
+    let released = |scheduler: &mut Scheduler<Write>, now: Time| -> Vec<u32> {
+        std::iter::from_fn(|| Some(scheduler.next(now, |_| false)?.0.blocks)).collect()
+    };
+    assert_eq!(released(&mut scheduler, Time::ZERO), [2, URGENT]);
+    assert_eq!(scheduler.next_wake(Time::ZERO), Some(end));
+    assert_eq!(released(&mut scheduler, end), [1, 3]);
+}
+
+#[test]
+fn urgent_copies_take_no_more_from_guests_than_other_copies() {
+    for (stalls, depth) in [(false, 64), (true, 1)] {
+        let [urgent, other] = [URGENT, URGENT + 1].map(|blocks| {
+            let mut rig = Rig::new();
+            rig.scheduler.set_copies_stall_guests(stalls);
+            rig.add(Class::Guest, 1, depth).add(Class::Repair, blocks, 8);
+            rig.run(1000).run(1000).senders[0].served
+        });
+        assert!(urgent * 100 >= other * 90, "depth {depth}: {urgent} and {other}");
+    }
 }

@@ -170,6 +170,19 @@ fn fetch_reads_from_peer_and_writes_a_local_copy() {
 }
 
 #[test]
+fn read_at_the_source_is_as_urgent_as_its_fetch() {
+    for urgent in [false, true] {
+        let mut world = World::new();
+        let conn = world.take(1);
+        let mut envelope = Envelope::new(Correlation(1000), fetch(1));
+        envelope.flags.urgent = urgent;
+        world.event(HostEvent::Frame { conn, envelope });
+        let peer = world.other_is_there();
+        assert_eq!(world.sent_to(peer).expect("a read").flags.urgent, urgent);
+    }
+}
+
+#[test]
 fn invalid_fetch_response_is_not_written_and_is_reported_to_holder() {
     type Spoil = fn(&mut ReadResponse);
     let spoil: [(&str, Spoil); 5] = [

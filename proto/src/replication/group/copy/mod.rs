@@ -32,6 +32,12 @@ use crate::units::BlockRange;
 const SKIPS_MAX: usize = 32;
 
 impl Group {
+    /// Returns true if the group should have several replicas, but at most one in-sync member is available. One more
+    /// failure would then lose data, so its copies do not yield to guests.
+    pub(super) fn has_one_replica_left(&self, cx: &Context) -> bool {
+        cx.settings.replicas > 1 && self.in_sync.and(self.joined()).len() <= 1
+    }
+
     /// Returns true if a copy to `target` may start now. Copies made during the group's initial replica comparison are
     /// never throttled.
     fn may_copy(&self, cx: &mut Context, target: Slot) -> bool {
@@ -43,13 +49,14 @@ impl Group {
         } else {
             CopyPurpose::Optional
         };
-        !self.phase.is_serving() || cx.may_copy(self.index, purpose)
+        let is_paced = !self.has_one_replica_left(cx);
+        !self.phase.is_serving() || cx.may_copy(self.index, purpose, is_paced)
     }
 
     /// Charges a copy of `blocks` blocks to the rate limit for background copies, unless the group is still in its
-    /// initial replica comparison.
+    /// initial replica comparison, or has one replica left.
     fn note_copy(&self, cx: &mut Context, blocks: u32) {
-        if self.phase.is_serving() {
+        if self.phase.is_serving() && !self.has_one_replica_left(cx) {
             cx.note_copy(blocks);
         }
     }

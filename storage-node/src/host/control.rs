@@ -306,14 +306,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// Records `stable`, the sequence number up to which all in-sync replicas of `group` have every write, unless a
     /// higher one is known. A value that claims to come from a newer client session than any seen here is ignored:
     /// future clients compare replicas only above this watermark, so a value that is too high would hide differences.
+    ///
+    /// A joining replica ignores it too. The holder sends it none, so the value was meant for an earlier replica.
     pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
         if self.stable_watermarks.get(&group).is_none_or(|known| stable > *known)
             && stable.generation() <= self.rules.seen(group.volume)
-            && self.store.membership(group).is_some()
+            && self.is_in_sync(group)
         {
             self.stable_watermarks.insert(group, stable);
             self.store.note_stable(self.now, group, stable);
         }
+    }
+
+    /// Whether the device has a replica of `group` that its last join has named as in sync.
+    pub(super) fn is_in_sync(&self, group: GroupId) -> bool {
+        let held = self.store.membership(group);
+        held.is_some_and(|held| held.role == ReplicaRole::InSync as u8)
     }
 
     pub(super) fn confirm(&mut self, request: &Request, confirm: &Confirm) {

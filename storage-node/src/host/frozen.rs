@@ -7,7 +7,7 @@
 
 use cairn_proto::block::{ApplyMode, BlockState};
 use cairn_proto::ids::{GroupId, Layer, Version, VolumeId};
-use cairn_proto::message::{Copy, CopyHole, Failed, FailureKind, Fetch, Holder, ReplicaRole};
+use cairn_proto::message::{Copy, CopyHole, Failed, FailureKind, Fetch, Holder};
 use cairn_proto::planted::Planted;
 use cairn_proto::signed::OriginUse;
 
@@ -95,11 +95,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// is accepted only if it raises the stored version and the replica is in sync. A replica that is still being
     /// filled verifies this itself, by comparing digests.
     pub(super) fn accepts_mark(&self, group: GroupId, mark: Version) -> bool {
-        mark > self.store.synced_through(group)
-            && self
-                .store
-                .membership(group)
-                .is_some_and(|held| held.role == ReplicaRole::InSync as u8)
+        mark > self.store.synced_through(group) && self.is_in_sync(group)
     }
 
     /// Restricts the store request `work`, if it copies blocks into a snapshot that this replica already has

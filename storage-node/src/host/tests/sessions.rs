@@ -271,6 +271,36 @@ fn join_response_carries_stable_watermark() {
 }
 
 #[test]
+fn joining_replica_ignores_the_watermark_of_a_delayed_write() {
+    let mut world = World::new();
+    let abandoned = world.take(1);
+    let config = cairn_proto::replication::GroupConfig {
+        epoch: Epoch(3),
+        joining: vec![DEVICE],
+        ..Default::default()
+    };
+    let rejoin = Message::Join(Join {
+        role: ReplicaRole::Joining,
+        config: signed(VOLUME, config),
+        ..join_of(1)
+    });
+    let conn = world.peer();
+    assert!(matches!(world.ask(conn, seal(1)), Some(Message::Sealed(_))));
+    world.send(conn, rejoin.clone());
+    world.store_ends();
+    assert!(matches!(world.answer(conn), Some((Message::Joined(_), _))));
+    let stable = Version::new(holder(1).generation, Seq::new(3).unwrap());
+    let Message::Write(delayed) = write(1, 4, WriteData::Zero) else {
+        unreachable!()
+    };
+    world.send(abandoned, Message::Write(Write { stable, ..delayed }));
+    world.store_ends();
+    assert!(matches!(world.answer(abandoned), Some((Message::Durable(_), _))));
+    let response = world.ask(conn, rejoin);
+    assert!(matches!(response, Some(Message::Joined(joined)) if joined.stable == Version::ZERO));
+}
+
+#[test]
 fn release_records_last_watermark_unless_superseded() {
     let stable = Version::new(holder(1).generation, Seq::new(3).unwrap());
     for (is_late, expected) in [(false, stable), (true, Version::ZERO)] {

@@ -15,8 +15,8 @@ pub fn now() -> Time {
 /// Returns the wall-clock time since the Unix epoch, or `None` if the clock was never set.
 pub fn unix_time() -> Option<Duration> {
     const YEAR: u64 = 365 * 24 * 3600;
-    let seconds = u64::try_from(clock_gettime(ClockId::Realtime).tv_sec).ok()?;
-    (seconds > YEAR).then(|| Duration::from_secs(seconds))
+    let time = Duration::try_from(clock_gettime(ClockId::Realtime)).ok()?;
+    (time.as_secs() > YEAR).then_some(time)
 }
 
 #[cfg(test)]

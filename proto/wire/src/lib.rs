@@ -5,13 +5,14 @@
 //! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends on several sockets with one system call
 //! - [`tls`]: encryption between a TCP socket and its frames
 //! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping; [`worker_pool`]: threads that work for an
-//!   I/O thread
+//!   I/O thread; [`bulk`]: threads with a low CPU weight
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
 //! - [`file_system`]: free space, and the file errors that may pass
 //! - [`liveness`]: thread liveness for the watchdog; [`device_names`]: readable device names for logs
 //!
 //! The event loops are not shared: a client waits for readiness (epoll), while a storage node waits for completions.
 
+pub mod bulk;
 pub mod busy_poll;
 pub mod clock;
 pub mod device_names;

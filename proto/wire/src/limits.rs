@@ -1,7 +1,14 @@
-//! Limits of sends, of the TLS layer and of the table of device names.
+//! Limits of sends, of bulk threads, of the TLS layer and of the table of device names.
 
-/// Data bytes from which a frame is *long*. It does not fit in a reader's staging buffer, and encrypting it takes
-/// longer than waking another thread.
+use std::time::Duration;
+
+/// Nice value of a bulk thread, which gives it a ninth of the usual weight. In a process with a higher one, such as a
+/// mover, it keeps that: all of such a process's work is bulk work, and two reductions would starve it.
+pub const BULK_NICE: i32 = 10;
+/// Time slice of a bulk thread. It only has to exceed the kernel's default, which is at most 3 ms.
+pub const BULK_TIME_SLICE: Duration = Duration::from_millis(4);
+
+/// Data bytes from which a frame does not fit in a reader's staging buffer.
 pub const LONG_FRAME_BYTES_MIN: usize = 128 << 10;
 /// Maximum number of buffers in one vectored write.
 pub const SLICES_MAX: usize = 64;

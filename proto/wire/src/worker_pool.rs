@@ -16,6 +16,7 @@ pub struct WorkerPool<J> {
     thread_name: &'static str,
     threads: usize,
     threads_max: usize,
+    has_bulk_threads: bool,
 }
 
 struct Shared<J> {
@@ -53,7 +54,15 @@ impl<J: Send + 'static> WorkerPool<J> {
             thread_name,
             threads: 0,
             threads_max,
+            has_bulk_threads: false,
         }
+    }
+
+    /// Makes the workers [bulk threads](crate::bulk).
+    #[must_use]
+    pub fn with_bulk_threads(mut self) -> WorkerPool<J> {
+        self.has_bulk_threads = true;
+        self
     }
 
     /// Queues a job for the next [`submit`](Self::submit).
@@ -81,7 +90,14 @@ impl<J: Send + 'static> WorkerPool<J> {
         while self.threads < wanted {
             let shared = self.shared.clone();
             let builder = std::thread::Builder::new().name(self.thread_name.to_string());
-            match builder.spawn(move || shared.work()) {
+            let is_bulk = self.has_bulk_threads;
+            let work = move || {
+                if is_bulk {
+                    crate::bulk::become_bulk_thread();
+                }
+                shared.work();
+            };
+            match builder.spawn(work) {
                 Ok(_) => self.threads += 1,
                 Err(error) if self.threads == 0 => {
                     let message =

@@ -32,6 +32,8 @@ pub struct ChannelId(pub u32);
 impl ChannelId {
     /// The first channel of a connection, and the only one unless the connection is shared.
     pub const FIRST: ChannelId = ChannelId(0);
+    /// Not a channel: the frame concerns a bulk connection as a whole (rule BL4).
+    pub const CONNECTION: ChannelId = ChannelId(u32::MAX);
 }
 
 /// Returns the flow-control credit, in bytes, that a frame of `frame_bytes` bytes consumes on its channel (the session

@@ -153,10 +153,11 @@ impl Network {
         connection.address = format!("`{}` at {}", peer.claims.name, connection.address);
         connection.inbox.share = Some(self.budget.share(Some(key)));
         let event = match std::mem::replace(&mut connection.auth_state, AuthState::Authenticated(Box::new(peer))) {
-            AuthState::Unauthenticated(address, _) => HostEvent::Connected {
-                conn,
-                remote: Some(RemotePeer { address, key, is_node }),
-            },
+            AuthState::Unauthenticated(address, _) => {
+                connection.remote = Some(RemotePeer { address, key, is_node });
+                let remote = connection.remote;
+                HostEvent::Connected { conn, remote }
+            }
             AuthState::Outgoing(peer) => HostEvent::PeerConnected { peer },
             other => unreachable!("{conn} has no handshake to finish: {other:?}"),
         };

@@ -20,9 +20,8 @@ impl CodecWorkers {
     pub(super) fn new(mailbox: &Arc<Mailbox<DeviceMessage>>) -> CodecWorkers {
         let pool = |name, threads| {
             let mailbox = mailbox.clone();
-            WorkerPool::new(name, threads, move |job: CodecJob| {
-                mailbox.send(DeviceMessage::Codec(job.run()))
-            })
+            let run = move |job: CodecJob| mailbox.send(DeviceMessage::Codec(job.run()));
+            WorkerPool::new(name, threads, run).with_bulk_threads()
         };
         CodecWorkers {
             reads: pool("cairn-decode", DECODE_THREADS_MAX),

@@ -20,10 +20,10 @@ use cairn_wire::tls::{Encryption, RecordBuffer, Tls, TlsError};
 use super::auth::AuthState;
 use super::budget::{Budget, BudgetBuf, Owner};
 use super::limits::{DriverLimits, PROGRESS_BYTES_MIN, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
-use crate::host::{ConnId, PeerId};
+use crate::host::{ConnId, PeerId, RemotePeer};
 
-/// Frame types of `Hello` and `Accept`, the only frames with which a connection may begin.
-const OPENING_KINDS: [u8; 2] = [0x01, 0x0b];
+/// Frame types of `Hello`, `Accept` and `Bulk`, the only frames with which a connection may begin.
+const OPENING_KINDS: [u8; 3] = [0x01, 0x0b, 0x30];
 
 /// Result of trying to parse the next frame from a connection.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) enum ParseOutcome {
 /// The kinds of frames that a peer is allowed to send.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum TrustLevel {
-    /// The peer may send only a hello, or the ticket for a dedicated connection.
+    /// The peer may send only the short frames with which a connection begins.
     Unauthenticated,
     /// The peer's hello was accepted. It may send frames without a data part, which need no allocation.
     HelloAccepted,
@@ -111,6 +111,10 @@ impl Inbox {
     /// Raises the peer's trust level to `trust`, which allows more kinds of frames and larger buffers.
     pub(super) fn raise_trust(&mut self, trust: TrustLevel) {
         self.trust = self.trust.max(trust);
+    }
+
+    pub(super) fn trust(&self) -> TrustLevel {
+        self.trust
     }
 
     /// Restarts the stall timer after a pause in receiving that was not the peer's fault.
@@ -353,6 +357,8 @@ pub(super) struct Connection {
     /// Id by which the `DeviceHost` knows this connection, if it is an outgoing connection to another device.
     pub(super) peer: Option<PeerId>,
     pub(super) auth_state: AuthState,
+    /// The peer of an incoming TCP connection, once it has authenticated.
+    pub(super) remote: Option<RemotePeer>,
     pub(super) inbox: Inbox,
     pub(super) outgoing: SendState,
     /// Whether the connection's requests are paused because too many of its responses are unsent.
@@ -360,7 +366,7 @@ pub(super) struct Connection {
     /// Whether parsing is blocked until memory is available for a frame's data.
     pub(super) starved: bool,
     /// Whether the connection is neither read nor parsed, because earlier frames of its session are still to arrive on
-    /// a channel (rule DE1).
+    /// a channel (rules DE1 and BL1).
     pub(super) paused: bool,
     /// Set once the `DeviceHost` has closed the connection or it has failed. Holds the deadline for sending the
     /// remaining bytes before the socket is closed.
@@ -389,6 +395,7 @@ impl Connection {
             socket: Rc::new(socket),
             address: "this machine".to_string(),
             auth_state: AuthState::Local,
+            remote: None,
             peer: None,
             inbox: Inbox::new(),
             outgoing: SendState::default(),
@@ -398,6 +405,13 @@ impl Connection {
             closing: None,
             shut: false,
         }
+    }
+
+    /// Stops reading and parsing, until `paused` is reset.
+    pub(super) fn pause(&mut self) {
+        self.paused = true;
+        // The pause is not the peer's fault, so it does not count towards the frame timeout.
+        self.inbox.since = None;
     }
 
     /// Prepares the connection for another thread. Returns it unchanged if it is still in use by this one.
@@ -410,6 +424,7 @@ impl Connection {
                 socket,
                 address: self.address,
                 auth_state: self.auth_state,
+                remote: self.remote,
                 inbox: self.inbox,
                 outgoing: self.outgoing,
             }),
@@ -418,11 +433,12 @@ impl Connection {
     }
 }
 
-/// An authenticated connection on its way from a relay thread to a device thread. Dropping it closes the socket.
+/// An authenticated connection on its way from one thread to another. Dropping it closes the socket.
 pub(super) struct DetachedConnection {
     socket: OwnedFd,
     address: String,
     auth_state: AuthState,
+    pub(super) remote: Option<RemotePeer>,
     inbox: Inbox,
     outgoing: SendState,
 }
@@ -430,26 +446,22 @@ pub(super) struct DetachedConnection {
 impl DetachedConnection {
     /// Returns the key with which the peer has authenticated.
     pub(super) fn owner(&self) -> Owner {
-        match &self.auth_state {
-            AuthState::Authenticated(peer) => Some(peer.fingerprint),
-            AuthState::Local => None,
-            AuthState::Unauthenticated(..) | AuthState::Outgoing(_) => unreachable!("it has delivered a frame"),
-        }
+        self.remote.map(|remote| remote.key)
     }
 
     /// Returns the connection for the calling thread, paused. `budget` is that thread's.
     pub(super) fn attach(mut self, budget: &Budget) -> Connection {
         self.inbox.share = Some(budget.share(self.owner()));
-        // The pause is not the peer's fault, so it does not count towards the frame timeout.
-        self.inbox.since = None;
-        Connection {
+        let mut connection = Connection {
             address: self.address,
             auth_state: self.auth_state,
+            remote: self.remote,
             inbox: self.inbox,
             outgoing: self.outgoing,
-            paused: true,
             ..Connection::local(self.socket)
-        }
+        };
+        connection.pause();
+        connection
     }
 }
 

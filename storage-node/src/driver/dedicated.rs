@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use cairn_proto::frame::window_cost;
 use cairn_proto::ids::Correlation;
+use cairn_proto::lane::needs_bulk_lane;
 use cairn_proto::message::{Empty, Envelope, Message, Ticket, features};
 use cairn_proto::time::Time;
 use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
 use cairn_trust::pool::{Charge, Pool};
-use cairn_wire::limits::LONG_FRAME_BYTES_MIN;
 
 use super::budget::Owner;
 use super::channels::data_of;
@@ -48,16 +48,11 @@ impl Traffic {
     fn is_busy(&self) -> bool {
         self.requests >= BUSY_REQUESTS_MIN && self.bytes <= self.requests * SMALL_REQUEST_BYTES_MAX
     }
-
-    /// Whether there are many long requests, whose encryption is better left to a relay.
-    fn is_bulk(&self) -> bool {
-        self.requests >= BUSY_REQUESTS_MIN && self.bytes >= self.requests * LONG_FRAME_BYTES_MIN
-    }
 }
 
 /// Decides when one session moves, and knows which paths it uses. Performs no I/O.
 pub(super) struct Dedication {
-    owner: Owner,
+    pub(super) owner: Owner,
     /// The kinds of frames that the client may send on a dedicated connection.
     pub(super) trust: TrustLevel,
     stage: Stage,
@@ -113,6 +108,8 @@ impl Dedication {
             awaited.backlog_bytes += data_of(message).map_or(cost, |_| window_cost(0));
         }
         match (message, &mut self.stage) {
+            // The data of a long read takes the bulk lane, so this path does not see its size.
+            (message, _) if needs_bulk_lane(message) => {}
             (Message::Read(_) | Message::Write(_) | Message::ReadSnapshot(_), _) => self.traffic.requests += 1,
             (Message::Hello(hello), Stage::Relayed { not_before }) if hello.features & features::DEDICATED != 0 => {
                 *not_before = Time::ZERO;
@@ -144,7 +141,7 @@ impl Dedication {
             }
             Stage::Invited { expires, .. } if *expires <= now => self.end(now + INVITATION_PAUSE),
             Stage::Direct { busy_at, .. } if traffic.is_busy() => *busy_at = now,
-            Stage::Direct { socket, busy_at } if traffic.is_bulk() || *busy_at + idle_timeout <= now => {
+            Stage::Direct { socket, busy_at } if *busy_at + idle_timeout <= now => {
                 return Some(Stage::Leaving { socket: *socket });
             }
             _ => {}
@@ -257,7 +254,7 @@ impl DeviceLoop {
         match envelope.message {
             _ if dedication.is_switch_overdue(now) => self.abort_move(session),
             Message::Switch(_) => self.handle_switch(session, envelope),
-            _ => self.handle_frame(session, envelope),
+            _ => self.handle_main_frame(session, envelope),
         }
     }
 
@@ -344,19 +341,15 @@ mod tests {
     }
 
     #[test]
-    fn session_moves_back_when_it_has_long_been_idle_or_turns_to_bulk_data() {
+    fn session_moves_back_when_it_has_long_been_idle() {
         let slots = Pool::new(2);
-        let direct = || {
-            session(Stage::Direct {
-                socket: SOCKET,
-                busy_at: Time::ZERO,
-            })
-        };
-        let mut idle = direct();
+        let mut idle = session(Stage::Direct {
+            socket: SOCKET,
+            busy_at: Time::ZERO,
+        });
         assert!(!sweep(&mut idle, &slots, 20, (1000, SMALL)));
         assert!(!sweep(&mut idle, &slots, 49, (1, 1 << 20)));
         assert!(sweep(&mut idle, &slots, 50, (1, SMALL)));
-        assert!(sweep(&mut direct(), &slots, 1, (100, 1 << 20)));
     }
 
     #[test]

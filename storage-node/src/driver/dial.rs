@@ -1,5 +1,5 @@
-//! Outgoing connections to other devices. A short-lived thread resolves the address and connects; the I/O engine then
-//! serves the socket like any other.
+//! Outgoing connections to other devices. A short-lived thread resolves the address and connects; a bulk relay then
+//! serves the socket.
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::card::DeviceCard;
-use cairn_proto::message::{Envelope, Message};
+use cairn_proto::frame::ChannelId;
+use cairn_proto::message::Envelope;
 
-use super::auth::AuthState;
-use super::connection::{Connection, TrustLevel};
 use super::control::{ControlMessage, ControlQueue};
 use super::limits::{REACH_ADDRESSES_MAX, REACH_THREADS_MAX, REACH_TIMEOUT};
 use super::listeners::prepare;
+use super::mailbox::{RelayMessage, ReturnPath};
 use super::network::next_conn_id;
+use super::relay::{DialedPeer, PeerRoute};
 use super::serve::DeviceLoop;
 use crate::host::{HostEvent, PeerId};
 
@@ -42,28 +43,36 @@ impl DeviceLoop {
         }
     }
 
-    /// Handles the result of a connection attempt, and starts the TLS handshake if it succeeded.
+    /// Handles the result of a connection attempt, and passes the socket to a bulk relay if it succeeded.
     pub(super) fn handle_dialed(&mut self, peer: PeerId, result: io::Result<TcpStream>) {
         self.dial_threads -= 1;
         let Some(card) = self.dialing.remove(&peer).filter(|_| self.stop_deadline.is_none()) else {
             return;
         };
-        match result.and_then(|socket| prepare(&socket).map(|()| socket)) {
-            Ok(socket) => {
+        match result.and_then(|socket| prepare(&socket).and_then(|()| Ok((socket, self.bulk_relays.next()?)))) {
+            Ok((socket, relay)) => {
                 let conn = next_conn_id();
-                let address = socket
-                    .peer_addr()
-                    .map_or_else(|_| "unknown".to_string(), |at| at.to_string());
-                tracing::debug!(device = %self.device, %conn, %address, "connected to a peer device");
-                let tls = self.network.auth.start_client_tls(&card);
-                let standing = AuthState::Outgoing(peer);
-                let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
-                connection.peer = Some(peer);
-                // Once authenticated, the other device may send any response, including data.
-                connection.inbox.raise_trust(TrustLevel::Holder);
-                self.network.connections.insert(conn, connection);
-                self.network.peers.insert(peer, conn);
-                self.network.dirty.insert(conn);
+                let route = PeerRoute {
+                    peer,
+                    device: self.mail.mailbox.clone(),
+                    backlog: self.peer_backlog.share(card.keys().first().copied()),
+                };
+                let dialed = DialedPeer {
+                    conn,
+                    socket,
+                    card,
+                    route,
+                };
+                relay.send(RelayMessage::Dialed(Box::new(dialed)));
+                let channel = ChannelId::FIRST;
+                self.peers.insert(
+                    peer,
+                    ReturnPath {
+                        id: conn,
+                        channel,
+                        relay,
+                    },
+                );
             }
             Err(error) => {
                 tracing::debug!(device = %self.device, ?peer, %error, "can't connect to a peer device");
@@ -73,28 +82,28 @@ impl DeviceLoop {
     }
 
     pub(super) fn send_peer(&mut self, peer: PeerId, envelope: &Envelope) {
-        if let Some(conn) = self.network.peers.get(&peer).copied() {
-            self.network.enqueue(conn, envelope.encode());
+        if let Some(path) = self.peers.get(&peer) {
+            self.batch
+                .push(&path.relay, RelayMessage::Frame(path.id, envelope.encode()));
         }
     }
 
     /// Closes the connection to another device, or cancels the attempt, when the `DeviceHost` no longer needs it.
     pub(super) fn close_peer(&mut self, peer: PeerId) {
         self.dialing.remove(&peer);
-        if let Some(conn) = self.network.peers.remove(&peer) {
-            let address = self.address(conn);
-            tracing::debug!(device = %self.device, %conn, address, "closing the connection to a peer device");
-            self.network.close(conn);
+        if let Some(path) = self.peers.remove(&peer) {
+            tracing::debug!(device = %self.device, conn = %path.id, "closing the connection to a peer device");
         }
     }
 
-    /// Passes a frame received from another device to the `DeviceHost`.
-    pub(super) fn handle_peer_frame(&mut self, peer: PeerId, envelope: Envelope) {
-        if let Message::ReadAnswer(response) = &envelope.message {
-            self.metrics
-                .fetched(response.bytes.iter().map(|bytes| bytes.len() as u64).sum());
+    /// Passes an event of a connection to another device to the `DeviceHost`.
+    pub(super) fn handle_peer_event(&mut self, event: HostEvent) {
+        match &event {
+            HostEvent::PeerFrame { envelope, .. } => self.metrics.fetched(envelope.message.data_bytes() as u64),
+            HostEvent::PeerDisconnected { peer } => drop(self.peers.remove(peer)),
+            _ => {}
         }
-        self.host.handle(self.now, HostEvent::PeerFrame { peer, envelope });
+        self.host.handle(self.now, event);
     }
 }
 

@@ -62,8 +62,11 @@ pub(super) const HANDSHAKE_STEPS_MAX: usize = 4;
 /// minimum receive rate while other connections wait for memory.
 pub(super) const PROGRESS_BYTES_MIN: usize = 256 << 10;
 /// Maximum number of relay threads per node. Relays serve the client connections of a node with several devices, and
-/// forward requests to the device threads. The number is also capped by the device count and by half the cores.
+/// forward requests to the device threads. The number is also capped by the device count and by half the cores. A
+/// node has up to as many bulk relays, whatever its device count.
 pub(super) const RELAYS_MAX: usize = 16;
+/// Maximum number of bulk connections that wait for a bulk relay to adopt them.
+pub(super) const UNADOPTED_CONNECTIONS_MAX: usize = 256;
 /// Maximum number of newly opened channels (client sessions forwarded by a relay thread) waiting to be picked up by a
 /// device thread.
 pub(super) const NEW_CHANNELS_MAX: usize = 1024;

@@ -3,15 +3,17 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, mpsc};
 
 use cairn_proto::frame::{ChannelId, EncodedFrame};
 use cairn_proto::message::{Envelope, Ticket};
 use cairn_trust::pool::Charge;
+use cairn_wire::bulk::{BulkQueue, is_bulk_thread};
 
 use super::connection::DetachedConnection;
 use super::listeners::AcceptedSocket;
-use crate::host::{ConnId, RemotePeer};
+use super::relay::DialedPeer;
+use crate::host::{ConnId, HostEvent, RemotePeer};
 use crate::store::CodecResult;
 
 /// A message from the accepting thread or a relay thread to a device thread. Each channel (a client session that a
@@ -25,21 +27,38 @@ pub(super) enum DeviceMessage {
     /// authenticated peer, the peer's description for logs, and a reservation against the device's limit on newly
     /// opened channels.
     Opened(ReturnPath, Option<RemotePeer>, String, Charge),
+    /// Like `Opened`, for a channel of a bulk connection that has begun with this ticket.
+    LaneOpened(ReturnPath, Option<RemotePeer>, String, Ticket, Charge),
     /// A connection that has begun with this ticket, with its reservation against the device's limit on those.
     Dedicated(Box<DetachedConnection>, Ticket, Charge),
-    /// A request frame that a relay thread received from a client, with its reservation against the device's limit on
-    /// queued request bytes.
-    Frame(ConnId, Box<Envelope>, Charge),
+    Frame(ConnId, Box<RelayedFrame>),
+    /// An event of a connection to another device, which a bulk relay serves. A frame comes with its reservation
+    /// against the device's limit on those.
+    Peer(Box<HostEvent>, Option<Charge>),
     /// Reports how many more response bytes the client's connection has accepted, so that the device may send more. 0
     /// means that the connection is congested but the client is still reading.
     Consumed(ConnId, usize),
     Closed(ConnId),
 }
 
+/// A frame that a relay thread has received from a client.
+pub(super) struct RelayedFrame {
+    pub(super) envelope: Envelope,
+    /// Whether the relay has found that the frame's data matches its checksums.
+    pub(super) is_verified: bool,
+    /// The frame's reservation against the device's limit on queued request bytes. Its amount is the window cost.
+    pub(super) charge: Charge,
+}
+
 /// A message to a relay thread, which serves client connections and forwards their frames to and from the device
 /// threads.
 pub(super) enum RelayMessage {
     Accepted(AcceptedSocket),
+    /// A bulk connection from the thread that has done its handshake, with its reservation against the limit on those.
+    Adopt(Box<DetachedConnection>, Charge),
+    /// A connection that a device has opened to another device.
+    Dialed(Box<DialedPeer>),
+    /// A frame to send on a channel, or on a connection to another device.
     Frame(ConnId, EncodedFrame),
     /// Notifies the relay thread that the client of this session has proved to the device that it has attached a volume
     /// for writing. The client may now send frames with block data.
@@ -52,7 +71,8 @@ pub(super) enum RelayMessage {
 }
 
 /// A device thread's handle for sending responses on one channel (client session), through the relay thread that owns
-/// the client's connection. Dropping it closes the channel, even if the device thread panics.
+/// the client's connection. Dropping it closes the channel, even if the device thread panics. A connection to another
+/// device has such a handle too.
 pub(super) struct ReturnPath {
     pub(super) id: ConnId,
     pub(super) channel: ChannelId,
@@ -65,34 +85,23 @@ impl Drop for ReturnPath {
     }
 }
 
-/// Message queue of one receiving thread, with the eventfd that wakes that thread's I/O engine.
+/// Message queue of one receiving thread, with the eventfd that wakes that thread's I/O engine. The messages of one
+/// sender keep their order. No thread waits here for a bulk thread.
 pub(super) struct Mailbox<T> {
-    /// The queued messages, or `None` after the receiving thread has exited.
-    mail: Mutex<Option<Vec<T>>>,
+    from_bulk_threads: BulkQueue<T>,
+    from_other_threads: mpsc::Sender<T>,
     is_woken: AtomicBool,
+    is_closed: AtomicBool,
     event: OwnedFd,
 }
 
 impl<T> Mailbox<T> {
-    pub(super) fn new(event: OwnedFd) -> Arc<Mailbox<T>> {
-        Arc::new(Mailbox {
-            mail: Mutex::new(Some(Vec::new())),
-            is_woken: AtomicBool::new(false),
-            event,
-        })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<T>>> {
-        self.mail.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn push(&self, message: T) {
-        let mut mail = self.lock();
-        if let Some(mail) = &mut *mail {
-            return mail.push(message);
+        match is_bulk_thread() {
+            true => self.from_bulk_threads.push(message),
+            // Sending fails if the receiver has exited.
+            false => drop(self.from_other_threads.send(message)),
         }
-        // Unlock before the message is dropped, because dropping it may send another message.
-        drop(mail);
     }
 
     fn wake(&self) {
@@ -108,27 +117,51 @@ impl<T> Mailbox<T> {
         self.wake();
     }
 
-    /// Removes and returns all queued messages. Takes no lock unless a sender has woken the thread.
-    pub(super) fn take(&self) -> Vec<T> {
-        if !self.is_woken.load(Ordering::SeqCst) {
-            return Vec::new();
-        }
-        self.is_woken.store(false, Ordering::SeqCst);
-        self.lock().as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
+    /// Whether the receiving thread has exited.
     pub(super) fn is_closed(&self) -> bool {
-        self.lock().is_none()
+        self.is_closed.load(Ordering::SeqCst)
     }
 }
 
 /// The receiving end of a mailbox. Dropping it discards the queued messages and all messages sent later.
-pub(super) struct Receiver<T>(pub(super) Arc<Mailbox<T>>);
+pub(super) struct Receiver<T> {
+    pub(super) mailbox: Arc<Mailbox<T>>,
+    from_other_threads: mpsc::Receiver<T>,
+}
+
+impl<T> Receiver<T> {
+    /// Creates a mailbox whose senders write to the eventfd `event`.
+    pub(super) fn new(event: OwnedFd) -> Receiver<T> {
+        let (sender, from_other_threads) = mpsc::channel();
+        let mailbox = Arc::new(Mailbox {
+            from_bulk_threads: BulkQueue::default(),
+            from_other_threads: sender,
+            is_woken: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+            event,
+        });
+        Receiver {
+            mailbox,
+            from_other_threads,
+        }
+    }
+
+    /// Removes and returns the queued messages. Returns none unless a sender has woken the thread.
+    pub(super) fn take(&self) -> Vec<T> {
+        if !self.mailbox.is_woken.load(Ordering::SeqCst) {
+            return Vec::new();
+        }
+        self.mailbox.is_woken.swap(false, Ordering::SeqCst);
+        let mut messages = Vec::from_iter(self.from_other_threads.try_iter());
+        self.mailbox.from_bulk_threads.try_take(&mut messages);
+        messages
+    }
+}
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        let left = self.0.lock().take();
-        drop(left);
+        self.mailbox.is_closed.store(true, Ordering::SeqCst);
+        self.mailbox.from_bulk_threads.close();
     }
 }
 

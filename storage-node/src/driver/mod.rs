@@ -5,6 +5,7 @@
 mod auth;
 mod bare;
 mod budget;
+mod bulk_relays;
 mod channels;
 mod codec;
 mod connection;
@@ -20,6 +21,7 @@ mod engine;
 mod footprint;
 mod format;
 mod format_turn;
+mod lanes;
 mod limits;
 mod listeners;
 mod log_quota;

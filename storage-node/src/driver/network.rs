@@ -19,7 +19,7 @@ use super::connection::{Connection, DetachedConnection, ParseOutcome, ReceiveTar
 use super::engine::Engine;
 use super::limits::{DriverLimits, LINGER, SENDS_PER_TURN_MAX};
 use super::listeners::AcceptedSocket;
-use crate::host::{ConnId, HostEvent, PeerId};
+use crate::host::{ConnId, HostEvent};
 
 /// An event from `Network::poll` that the owning thread must handle.
 pub(super) enum NetworkEvent {
@@ -57,8 +57,6 @@ pub(super) struct Network {
     pub(super) limits: DriverLimits,
     pub(super) budget: Budget,
     pub(super) connections: BTreeMap<ConnId, Connection>,
-    /// Outgoing connections to other devices.
-    pub(super) peers: BTreeMap<PeerId, ConnId>,
     /// Connections that may need a send, a receive or a close.
     pub(super) dirty: BTreeSet<ConnId>,
     /// Connections that may have a complete frame to parse.
@@ -82,7 +80,6 @@ impl Network {
             limits,
             budget,
             connections: BTreeMap::new(),
-            peers: BTreeMap::new(),
             dirty: BTreeSet::new(),
             readable: VecDeque::new(),
             events: VecDeque::new(),
@@ -122,6 +119,19 @@ impl Network {
         self.connections.insert(conn, detached.attach(&self.budget));
         self.dirty.insert(conn);
         conn
+    }
+
+    /// Takes over a connection from another thread, and reports it like one that has just authenticated.
+    pub(super) fn adopt(&mut self, detached: DetachedConnection) {
+        let remote = detached.remote;
+        let conn = self.attach(detached);
+        self.events.push_back(HostEvent::Connected { conn, remote });
+        self.resume(conn);
+    }
+
+    /// Stops reading and parsing a connection, until [`resume`](Self::resume).
+    pub(super) fn pause(&mut self, conn: ConnId) {
+        self.connections.get_mut(&conn).into_iter().for_each(Connection::pause);
     }
 
     /// Starts to receive on a paused connection.
@@ -316,10 +326,7 @@ impl Network {
         self.sending -= connection.outgoing.discard();
         self.dirty.insert(conn);
         let event = match connection.peer {
-            Some(peer) => {
-                self.peers.remove(&peer);
-                HostEvent::PeerDisconnected { peer }
-            }
+            Some(peer) => HostEvent::PeerDisconnected { peer },
             None => HostEvent::Disconnected { conn },
         };
         self.events.push_back(event);
@@ -344,7 +351,10 @@ impl Network {
                 let is_stalled = others_wait && connection.inbox.is_stalled(now, limits);
                 if connection.outgoing.is_stuck(now, timeout) {
                     Some((*conn, "the client is not reading its responses"))
-                } else if (is_stalled || connection.inbox.is_late(now, limits)) && !connection.congested {
+                } else if (is_stalled || connection.inbox.is_late(now, limits))
+                    && !connection.congested
+                    && !connection.paused
+                {
                     Some((*conn, "timed out waiting for the rest of a partially received frame"))
                 } else {
                     None

@@ -16,11 +16,12 @@ use cairn_trust::pool::Pool;
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::budget::Owner;
+use super::bulk_relays::BulkRelays;
 use super::control::ControlQueue;
-use super::limits::{ACCEPT_PAUSE, DriverLimits, NEW_CHANNELS_MAX, RELAYS_MAX, UNCHECKED_TICKETS_MAX};
+use super::limits::{ACCEPT_PAUSE, DriverLimits, NEW_CHANNELS_MAX, UNCHECKED_TICKETS_MAX};
 use super::listeners::{AcceptedSocket, Listeners};
 use super::mailbox::{DeviceMessage, Mailbox, RelayMessage};
-use super::relay::RelayThread;
+use super::relay::{RelayKind, RelayThreads, relays_max};
 
 /// Handle through which the accepting thread and the relay threads (which forward client requests) send messages to one
 /// device thread.
@@ -36,8 +37,8 @@ pub(super) struct DeviceEndpoint {
 }
 
 /// Registry of the devices reachable through a port.
-#[derive(Default)]
 pub(super) struct DeviceRegistry {
+    pub(super) bulk_relays: Arc<BulkRelays>,
     endpoints: Mutex<BTreeMap<DeviceUuid, Arc<DeviceEndpoint>>>,
     /// Number of devices in the node's configuration, including those not currently served.
     configured: AtomicUsize,
@@ -70,7 +71,7 @@ pub struct Port {
     event: Arc<OwnedFd>,
     /// Dropping this sender lets the port thread start accepting connections.
     start: Option<mpsc::Sender<()>>,
-    thread: Option<JoinHandle<Vec<RelayThread>>>,
+    thread: Option<JoinHandle<RelayThreads>>,
 }
 
 impl Port {
@@ -80,16 +81,16 @@ impl Port {
     /// The address is in use, or the thread cannot be spawned.
     pub fn bind(address: SocketAddr, identity: &Identity, limits: DriverLimits) -> io::Result<Port> {
         let listeners = Listeners::bind(address)?;
-        let devices = Arc::<DeviceRegistry>::default();
+        let devices = Arc::new_cyclic(|devices| DeviceRegistry {
+            bulk_relays: Arc::new(BulkRelays::new(devices.clone(), identity.clone(), limits)),
+            endpoints: Mutex::default(),
+            configured: AtomicUsize::new(0),
+            is_closed: AtomicBool::new(false),
+        });
         let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);
         let acceptor = Acceptor {
             devices: devices.clone(),
-            identity: identity.clone(),
-            limits,
-            relays: Vec::new(),
-            relays_max: std::thread::available_parallelism()
-                .map_or(1, |cores| cores.get() / 2)
-                .clamp(1, RELAYS_MAX),
+            relays: RelayThreads::new(RelayKind::Main, identity.clone(), limits),
         };
         let address = listeners.address;
         let (start, started) = mpsc::channel();
@@ -128,6 +129,10 @@ impl Port {
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 
+    pub(super) fn bulk_relays(&self) -> Arc<BulkRelays> {
+        self.devices.bulk_relays.clone()
+    }
+
     /// Routes clients to `device` until its thread stops. Clients wait while the device is being opened.
     pub(super) fn add(&self, device: DeviceUuid, mailbox: Arc<Mailbox<DeviceMessage>>, control: Arc<ControlQueue>) {
         let entrance = DeviceEndpoint {
@@ -144,13 +149,9 @@ impl Port {
 impl Drop for Port {
     fn drop(&mut self) {
         self.close();
-        let relays = self
-            .thread
-            .take()
-            .and_then(|thread| thread.join().ok())
-            .unwrap_or_default();
-        relays.iter().for_each(|relay| relay.mailbox.send(RelayMessage::Stop));
-        relays.into_iter().for_each(|relay| drop(relay.thread.join()));
+        let relays = self.thread.take().and_then(|thread| thread.join().ok());
+        relays.into_iter().for_each(RelayThreads::stop);
+        self.devices.bulk_relays.stop();
     }
 }
 
@@ -163,12 +164,7 @@ impl std::fmt::Debug for Port {
 /// State of the thread that accepts connections.
 struct Acceptor {
     devices: Arc<DeviceRegistry>,
-    identity: Identity,
-    limits: DriverLimits,
-    /// Relay threads, which serve client connections and forward their requests to the devices, in round-robin order.
-    /// The last one received the most recent connection.
-    relays: Vec<RelayThread>,
-    relays_max: usize,
+    relays: RelayThreads,
 }
 
 impl Acceptor {
@@ -176,7 +172,7 @@ impl Acceptor {
         self.devices.is_closed.load(Ordering::SeqCst)
     }
 
-    fn run(mut self, mut listeners: Listeners, event: &OwnedFd) -> Vec<RelayThread> {
+    fn run(mut self, mut listeners: Listeners, event: &OwnedFd) -> RelayThreads {
         while !self.is_closed() {
             for accepted in listeners.accept() {
                 if let Err(error) = accepted.and_then(|(socket, origin)| self.hand_over(socket, origin)) {
@@ -199,30 +195,15 @@ impl Acceptor {
         let only = self.devices.sole_device();
         match &only {
             Some(device) => device.mailbox.send(DeviceMessage::Accepted(accepted)),
-            None => self.next_relay()?.mailbox.send(RelayMessage::Accepted(accepted)),
+            None => {
+                let wanted = self.devices.configured.load(Ordering::Relaxed).clamp(1, relays_max());
+                let relay = self.relays.next(&self.devices, wanted)?;
+                relay.send(RelayMessage::Accepted(accepted));
+            }
         }
         // Stop waiting if the receiver changes, so that a hung device blocks the port only while it is the only device.
         let is_same = || self.devices.sole_device().as_ref().map(Arc::as_ptr) == only.as_ref().map(Arc::as_ptr);
         while taken.recv_timeout(ACCEPT_PAUSE) == Err(RecvTimeoutError::Timeout) && is_same() && !self.is_closed() {}
         Ok(())
-    }
-
-    /// Picks the relay thread that will serve the next client connection, round-robin. Relay threads are started on
-    /// demand, which also replaces one that has panicked.
-    fn next_relay(&mut self) -> io::Result<&RelayThread> {
-        self.relays.retain(|relay| !relay.mailbox.is_closed());
-        if self.relays.len()
-            < self
-                .devices
-                .configured
-                .load(Ordering::Relaxed)
-                .clamp(1, self.relays_max)
-        {
-            let relay = RelayThread::start(self.devices.clone(), self.identity.clone(), self.limits)?;
-            self.relays.push(relay);
-        } else {
-            self.relays.rotate_left(1);
-        }
-        Ok(self.relays.last().expect("there is at least one"))
     }
 }

@@ -1,6 +1,12 @@
 //! Relay threads, which serve the connections of a node with several devices. A connection multiplexes channels, one
 //! for each session with a device. The relay forwards each channel's frames to and from the device's thread without
 //! copying. It never touches a disk and never waits for a device. See "Port" in DESIGN.md.
+//!
+//! A *bulk relay* does the same for bulk connections, on any node. It also verifies the checksums of their data, and
+//! serves the connections on which the node's devices fetch from others.
+
+mod peers;
+mod threads;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,69 +14,29 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use cairn_proto::frame::ChannelId;
 use cairn_proto::ids::Correlation;
 use cairn_proto::limits::{CHANNEL_WINDOW_BYTES, CHANNELS_MAX};
-use cairn_proto::message::{Credit, Empty, Envelope, Failed, FailureKind, Hello, Message, Ticket, features};
+use cairn_proto::message::{Credit, Empty, Envelope, Failed, FailureKind, Message, Ticket, features};
 use cairn_proto::time::Time;
-use cairn_trust::Identity;
 use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
 use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::pool::Share;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
-use rustix::event::{EventfdFlags, eventfd};
 
-use super::budget::Budget;
+pub(super) use self::peers::{DialedPeer, PeerRoute};
+pub(super) use self::threads::{RelayKind, RelayThreads, relays_max};
 use super::channels::data_of;
 use super::connection::TrustLevel;
 use super::engine::{Completion, Engine};
-use super::limits::{DriverLimits, SWEEP_INTERVAL};
-use super::mailbox::{DeviceMessage, Mailbox, Receiver, RelayMessage, ReturnPath, WakeBatch};
+use super::limits::SWEEP_INTERVAL;
+use super::mailbox::{DeviceMessage, Receiver, RelayMessage, RelayedFrame, ReturnPath, WakeBatch};
 use super::network::{Network, NetworkEvent, next_conn_id};
 use super::port::{DeviceEndpoint, DeviceRegistry};
-use crate::host::{ConnId, HostEvent, RemotePeer};
-
-/// Handle of a running relay thread.
-pub(super) struct RelayThread {
-    pub(super) mailbox: Arc<Mailbox<RelayMessage>>,
-    pub(super) thread: JoinHandle<()>,
-}
-
-impl RelayThread {
-    pub(super) fn start(
-        devices: Arc<DeviceRegistry>,
-        identity: Identity,
-        limits: DriverLimits,
-    ) -> io::Result<RelayThread> {
-        let event = eventfd(0, EventfdFlags::CLOEXEC)?;
-        let mailbox = Mailbox::new(event.try_clone()?);
-        let mail = Receiver(mailbox.clone());
-        let thread = std::thread::Builder::new()
-            .name("cairn-relay".to_string())
-            .spawn(move || {
-                let budget = Budget::for_incomplete_frames(limits.receive_bytes);
-                let relay = Relay {
-                    network: Network::new("all".to_string(), identity, limits, budget),
-                    devices,
-                    mail,
-                    batch: WakeBatch::default(),
-                    clients: BTreeMap::new(),
-                    unused: PendingConnections::default(),
-                    routes: BTreeMap::new(),
-                    is_stopping: false,
-                };
-                let engine = Engine::new(limits.io_engine).map_err(io::Error::other);
-                if let Err(error) = engine.and_then(|engine| relay.run(engine, &Rc::new(event))) {
-                    tracing::error!(%error, "the I/O engine of a network thread failed; its clients will reconnect");
-                }
-            })?;
-        Ok(RelayThread { mailbox, thread })
-    }
-}
+use crate::host::{ConnId, HostEvent, RemotePeer, has_intact_data};
 
 /// The relay thread's state for one client connection whose peer is authenticated.
 struct Client {
@@ -109,6 +75,7 @@ impl Drop for Route {
 }
 
 struct Relay {
+    kind: RelayKind,
     network: Network,
     devices: Arc<DeviceRegistry>,
     mail: Receiver<RelayMessage>,
@@ -118,12 +85,17 @@ struct Relay {
     /// the devices.
     unused: PendingConnections<ConnId>,
     routes: BTreeMap<ConnId, Route>,
+    /// The connections that the node's devices have opened to other devices.
+    peers: BTreeMap<ConnId, PeerRoute>,
     is_stopping: bool,
 }
 
 impl Relay {
     fn run(mut self, mut engine: Engine, event: &Rc<OwnedFd>) -> io::Result<()> {
-        let mut busy_poll = BusyPoll::up_to(self.network.limits.busy_poll);
+        let mut busy_poll = BusyPoll::up_to(match self.kind {
+            RelayKind::Main => self.network.limits.busy_poll,
+            RelayKind::Bulk => Duration::ZERO,
+        });
         let mut next_sweep = Time::ZERO;
         let pulse = cairn_wire::liveness::ThreadLiveness::register_essential();
         engine.wait_for(event);
@@ -138,7 +110,7 @@ impl Relay {
                     Completion::Disk(_) => unreachable!("a relay has no disk"),
                 }
             }
-            self.mail.0.take().into_iter().for_each(|mail| self.handle_mail(mail));
+            self.mail.take().into_iter().for_each(|mail| self.handle_mail(mail));
             if next_sweep <= self.network.now {
                 next_sweep = self.network.now + SWEEP_INTERVAL;
                 self.sweep();
@@ -212,9 +184,8 @@ impl Relay {
                     self.ack_responses(id);
                 }
             }
-            NetworkEvent::Event(_) | NetworkEvent::MemoryAvailable(_) => {
-                unreachable!("a relay calls nobody, and its budget is for connections")
-            }
+            NetworkEvent::Event(event) => self.handle_peer_event(event),
+            NetworkEvent::MemoryAvailable(_) => unreachable!("a relay's budget is for connections"),
         }
     }
 
@@ -225,8 +196,19 @@ impl Relay {
         }
         let id = match (client.channels.get(&channel).copied(), &envelope.message) {
             (Some(id), Message::Close(_)) => return self.close_route(id),
+            (None, Message::Ping(_)) if channel == ChannelId::CONNECTION => {
+                return send_message(&mut self.network, conn, channel, Message::Pong(Empty));
+            }
+            (None, Message::Accept(_)) if self.kind == RelayKind::Bulk => {
+                self.open(conn, channel, &envelope);
+                return;
+            }
             (None, Message::Accept(ticket)) if !client.is_shared => return self.hand_over(conn, *ticket),
-            (None, Message::Hello(hello)) => self.open(conn, channel, envelope.correlation, hello),
+            (None, Message::Bulk(_)) if self.kind == RelayKind::Main && !client.is_shared => {
+                self.devices.bulk_relays.hand_over(&mut self.network, conn);
+                return self.close(conn);
+            }
+            (None, Message::Hello(_)) => self.open(conn, channel, &envelope),
             (id, _) => id,
         };
         // No route means that the client sent the frame before it learned that the channel was closed.
@@ -250,35 +232,41 @@ impl Relay {
             return self.close_route(id);
         }
         route.window_used += cost;
-        self.batch.push(
-            &device.mailbox,
-            DeviceMessage::Frame(id, Box::new(envelope), route.backlog.charge(cost)),
-        );
+        let frame = RelayedFrame {
+            is_verified: self.kind == RelayKind::Bulk && has_intact_data(&envelope.message),
+            envelope,
+            charge: route.backlog.charge(cost),
+        };
+        self.batch
+            .push(&device.mailbox, DeviceMessage::Frame(id, Box::new(frame)));
     }
 
-    /// Opens a channel (a client session) to the device named in the client's `hello` message. Returns its id, or
-    /// `None` if it is refused. The device itself validates the hello.
-    fn open(&mut self, conn: ConnId, channel: ChannelId, correlation: Correlation, hello: &Hello) -> Option<ConnId> {
+    /// Opens a channel to the device that its `first` frame names: the hello of a session, or the ticket of a bulk
+    /// lane. The device itself validates either. Returns the channel's id, or `None` if it is refused.
+    fn open(&mut self, conn: ConnId, channel: ChannelId, first: &Envelope) -> Option<ConnId> {
+        let (uuid, shares, ticket) = match &first.message {
+            Message::Hello(hello) => (hello.device.uuid, hello.features & features::CHANNELS != 0, None),
+            Message::Accept(ticket) => (ticket.device, true, Some(*ticket)),
+            other => unreachable!("{} opens no channel", other.name()),
+        };
         let client = self.clients.get_mut(&conn)?;
-        client.is_shared |= hello.features & features::CHANNELS != 0;
+        client.is_shared |= shares;
         self.network.trust(conn, TrustLevel::HelloAccepted);
         if client.is_shared {
             send_message(&mut self.network, conn, channel, Message::Credit(Credit { bytes: 0 }));
         }
-        let Some(device) = self.devices.find(hello.device.uuid) else {
-            let message = format!(
-                "this node does not serve device {}: get its current address from the metadata servers",
-                hello.device
-            );
+        let Some(device) = self.devices.find(uuid) else {
+            let message =
+                format!("this node does not serve device {uuid}: get its current address from the metadata servers");
             let failed = Envelope::new(
-                correlation,
+                first.correlation,
                 Message::Failed(Failed::new(FailureKind::WrongDevice, message)),
             );
             self.network.enqueue(conn, failed.encode().on_channel(channel));
             self.end_channel(conn, channel);
             return None;
         };
-        if client.channels.is_empty() && self.devices.sole_device().is_some() {
+        if self.kind == RelayKind::Main && client.channels.is_empty() && self.devices.sole_device().is_some() {
             // The node's only device is being served again. Make the client reconnect, so that it bypasses the relay.
             self.close(conn);
             return None;
@@ -291,13 +279,13 @@ impl Relay {
             return None;
         }
         let id = next_conn_id();
-        let relay = self.mail.0.clone();
-        let opened = DeviceMessage::Opened(
-            ReturnPath { id, channel, relay },
-            client.remote,
-            self.network.address(conn).to_string(),
-            new_channels.charge(1),
-        );
+        let relay = self.mail.mailbox.clone();
+        let back = ReturnPath { id, channel, relay };
+        let (address, charge) = (self.network.address(conn).to_string(), new_channels.charge(1));
+        let opened = match ticket {
+            None => DeviceMessage::Opened(back, client.remote, address, charge),
+            Some(ticket) => DeviceMessage::LaneOpened(back, client.remote, address, ticket, charge),
+        };
         self.batch.push(&device.mailbox, opened);
         client.channels.insert(channel, id);
         self.unused.remove(&conn);
@@ -337,8 +325,12 @@ impl Relay {
     fn handle_mail(&mut self, mail: RelayMessage) {
         match mail {
             RelayMessage::Accepted(accepted) => self.network.admit(accepted),
+            RelayMessage::Adopt(connection, _charge) => self.network.adopt(*connection),
+            RelayMessage::Dialed(peer) => self.add_peer(*peer),
             RelayMessage::Frame(id, frame) => {
-                let Some(route) = self.routes.get_mut(&id) else { return };
+                let Some(route) = self.routes.get_mut(&id) else {
+                    return self.send_to_peer(id, frame);
+                };
                 route.response_bytes += frame.len();
                 self.network.enqueue(route.conn, frame);
                 self.ack_responses(id);
@@ -356,6 +348,7 @@ impl Relay {
                     send_message(&mut self.network, route.conn, route.channel, credit);
                 }
             }
+            RelayMessage::Closed(id) if self.peers.remove(&id).is_some() => self.network.close(id),
             RelayMessage::Closed(id) => self.close_route(id),
             RelayMessage::Stop => {
                 self.is_stopping = true;

@@ -20,6 +20,7 @@ use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
 
 use super::budget::{Budget, Owner};
+use super::bulk_relays::BulkRelays;
 use super::channels::Channel;
 use super::codec::CodecWorkers;
 use super::connection::TrustLevel;
@@ -27,12 +28,13 @@ use super::control::{ControlMessage, ControlQueue};
 use super::device_metrics::DeviceMetrics;
 use super::disk_test::{DiskTest, TRIAL};
 use super::engine::{Completion, Engine};
+use super::lanes::Lanes;
 use super::limits::{
     DRAIN_TIMEOUT, DriverLimits, LINGER, LOGGED_REFUSALS_MAX, LOGGED_RESPONSES_MAX, PROFILE_SETTLING_TIME,
     SWEEP_INTERVAL,
 };
 use super::log_quota::LogQuota;
-use super::mailbox::{DeviceMessage, Receiver, RelayMessage, WakeBatch};
+use super::mailbox::{DeviceMessage, Receiver, RelayMessage, ReturnPath, WakeBatch};
 use super::network::{Network, NetworkEvent};
 use super::open::engine_error;
 use super::profile_log::ProfileLog;
@@ -82,6 +84,12 @@ pub(super) struct DeviceLoop {
     pub(super) dedicated: BTreeMap<ConnId, ConnId>,
     /// Limits the number of dedicated connections and open invitations.
     pub(super) dedicated_slots: Pool<Owner>,
+    pub(super) lanes: Lanes,
+    pub(super) bulk_relays: Arc<BulkRelays>,
+    /// The connections to other devices, which bulk relays serve.
+    pub(super) peers: BTreeMap<PeerId, ReturnPath>,
+    /// Limits the total bytes of the frames from other devices that wait in the mailbox.
+    pub(super) peer_backlog: Pool<Owner>,
     /// Total bytes of responses that were handed to the relay threads (which own the clients' sockets), and that they
     /// have not yet reported as consumed.
     pub(super) unsent: usize,
@@ -121,7 +129,7 @@ impl DeviceLoop {
         file: Arc<OwnedFd>,
         mut host: DeviceHost,
         device: DeviceId,
-        (mail, identity): (Receiver<DeviceMessage>, Identity),
+        (mail, bulk_relays, identity): (Receiver<DeviceMessage>, Arc<BulkRelays>, Identity),
         limits: DriverLimits,
         control: Arc<ControlQueue>,
     ) -> Result<DeviceLoop, DriverError> {
@@ -145,8 +153,12 @@ impl DeviceLoop {
             channels: BTreeMap::new(),
             dedicated: BTreeMap::new(),
             dedicated_slots: Pool::new(limits.dedicated_connections),
+            lanes: Lanes::default(),
+            bulk_relays,
+            peers: BTreeMap::new(),
+            peer_backlog: Pool::new(limits.backlog_bytes),
             unsent: 0,
-            codec: CodecWorkers::new(&mail.0),
+            codec: CodecWorkers::new(&mail.mailbox),
             mail,
             batch: WakeBatch::default(),
             event: Rc::new(control.event().map_err(prepare)?),
@@ -247,7 +259,13 @@ impl DeviceLoop {
     /// Passes all pending frames and connection events from the sockets that this thread serves itself to the device's
     /// request handler (`DeviceHost`).
     fn poll_network(&mut self) {
-        while let Some(network_event) = self.network.poll() {
+        loop {
+            while let Some(channel) = self.lanes.unblocked.pop() {
+                self.dispatch_frames(channel);
+            }
+            let Some(network_event) = self.network.poll() else {
+                return;
+            };
             match network_event {
                 NetworkEvent::Frame {
                     conn,
@@ -257,16 +275,23 @@ impl DeviceLoop {
                 } => match (self.dedicated.get(&conn), &envelope.message) {
                     (Some(&session), _) => self.handle_session_frame(session, envelope, cost),
                     (None, &Message::Accept(ticket)) if self.host.peer(conn).is_none() => self.accept_own(conn, ticket),
-                    (None, _) => self.handle_frame(conn, envelope),
+                    (None, Message::Bulk(_)) if self.host.peer(conn).is_none() => {
+                        self.host.handle(self.now, HostEvent::Disconnected { conn });
+                        self.bulk_relays.hand_over(&mut self.network, conn);
+                    }
+                    (None, _) => self.handle_main_frame(conn, envelope),
                 },
                 NetworkEvent::Frame { conn, .. } => {
                     let error = DecodeError::Invalid("channel (this connection is not multiplexed)");
                     self.handle_bad_frame(conn, FrameError::Header(error));
                 }
                 NetworkEvent::Event(HostEvent::BadFrame { conn, error }) => self.handle_bad_frame(conn, error),
-                NetworkEvent::Event(HostEvent::PeerFrame { peer, envelope }) => self.handle_peer_frame(peer, envelope),
                 NetworkEvent::Event(HostEvent::Disconnected { conn }) if self.dedicated.contains_key(&conn) => {
                     self.abort_channel(self.session_of(conn));
+                }
+                NetworkEvent::Event(HostEvent::Disconnected { conn }) => {
+                    self.close_lane(conn);
+                    self.host.handle(self.now, HostEvent::Disconnected { conn });
                 }
                 NetworkEvent::Event(event) => self.host.handle(self.now, event),
                 NetworkEvent::Uncongested(conn) => self.clear_congestion(self.session_of(conn)),
@@ -383,6 +408,10 @@ impl DeviceLoop {
             return;
         }
         self.next_sweep = self.now + SWEEP_INTERVAL;
+        // The clock is read at each sweep, because NTP may have corrected it since.
+        if let Some(unix_time) = clock::unix_time() {
+            self.host.set_wall_clock(clock::now(), unix_time);
+        }
         self.start_disk_test();
         self.network
             .auth
@@ -441,6 +470,7 @@ impl DeviceLoop {
             }
             Message::Sealed(sealed) => {
                 self.network.trust(conn, TrustLevel::Holder);
+                self.trust_lane(conn);
                 let volume = sealed.holder.volume;
                 let generation = sealed.holder.generation;
                 if self.may_log(conn) {
@@ -463,6 +493,14 @@ impl DeviceLoop {
             let message = envelope.message.name();
             let trace = envelope.trace_id;
             tracing::info!(device = %self.device, %conn, message, trace = format_args!("{trace:016x}"), "answered");
+        }
+        if let Some(lane) = self.lanes.route(conn, &envelope.message) {
+            if self.send_on_channel(lane, &envelope) == Some(true) {
+                self.host.set_bulk_congested(conn, true);
+            }
+            if !matches!(envelope.message, Message::Stopping(_)) {
+                return;
+            }
         }
         let congests = self.send_on_channel(conn, &envelope);
         if congests.unwrap_or_else(|| self.network.enqueue(conn, envelope.encode())) {
@@ -522,7 +560,7 @@ impl DeviceLoop {
     }
 
     fn time_to_wait(&self, now: Time) -> Duration {
-        let has_peers = !self.network.connections.is_empty() || !self.channels.is_empty();
+        let has_peers = !self.network.connections.is_empty() || !self.channels.is_empty() || !self.peers.is_empty();
         let sweep = (has_peers || self.stop_deadline.is_some()).then_some(self.next_sweep);
         let wake = [self.host.poll_timeout(), sweep, self.stop_deadline]
             .into_iter()

@@ -12,12 +12,13 @@ use cairn_proto::volume_report::VolumeReport;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
+use super::bulk_relays::BulkRelays;
 use super::control::{ControlMessage, ControlQueue};
 use super::device::{DeviceError, DeviceFile};
 use super::engine::{Engine, EngineError, IoEngine};
 use super::format_turn::FormatTurn;
 use super::limits::DriverLimits;
-use super::mailbox::{DeviceMessage, Mailbox, Receiver};
+use super::mailbox::{DeviceMessage, Receiver};
 use super::open;
 use super::port::Port;
 use super::serve::DeviceLoop;
@@ -107,16 +108,17 @@ impl DeviceThread {
         let control = ControlQueue::new(config.driver.control_messages)?;
         let (opened, when_opened) = oneshot::channel();
         let (ended, when_ended) = oneshot::channel();
-        let mail = Receiver(Mailbox::new(control.event()?));
+        let mail = Receiver::new(control.event()?);
         if let Some(device) = config.format.as_ref().map(|params| params.device).or(config.expect) {
-            port.add(device, mail.0.clone(), control.clone());
+            port.add(device, mail.mailbox.clone(), control.clone());
         }
         let queue = control.clone();
+        let bulk_relays = port.bulk_relays();
         std::thread::Builder::new()
             .name("cairn-device".to_string())
             .spawn(move || {
                 // Sending fails if the handle was dropped, in which case the result is not needed.
-                let _ = ended.send(run(config, &queue, mail, opened));
+                let _ = ended.send(run(config, &queue, mail, bulk_relays, opened));
             })?;
         let ended = Some(when_ended);
         Ok((DeviceThread { control, ended }, when_opened))
@@ -302,6 +304,7 @@ fn run(
     config: ThreadConfig,
     control: &Arc<ControlQueue>,
     mail: Receiver<DeviceMessage>,
+    bulk_relays: Arc<BulkRelays>,
     opened: oneshot::Sender<OpenedDevice>,
 ) -> Result<(), DriverError> {
     let mut engine = Engine::new(config.driver.io_engine)?;
@@ -366,7 +369,7 @@ fn run(
         file,
         host,
         identity.device,
-        (mail, config.node),
+        (mail, bulk_relays, config.node),
         config.driver,
         control.clone(),
     )?

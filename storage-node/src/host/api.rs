@@ -97,9 +97,12 @@ pub enum HostEvent {
     StoreRevoked(cairn_proto::revoked::RevokedPages),
     /// Replaces the set of trusted root keys.
     Roots(Roots),
-    /// A frame was received. The frames of one connection are delivered in the order in which they were sent. Ignored
-    /// after [`HostAction::Close`] or [`HostEvent::Disconnected`] for the connection.
+    /// A frame was received. The frames of one connection are delivered in the order in which they were sent, except
+    /// as rule BL1 allows. Ignored after [`HostAction::Close`] or [`HostEvent::Disconnected`] for the connection.
     Frame { conn: ConnId, envelope: Envelope },
+    /// Like `Frame`, for one of which [`has_intact_data`](super::has_intact_data) was true on another thread. The host
+    /// does not compute its checksums again.
+    VerifiedFrame { conn: ConnId, envelope: Envelope },
     /// The connection received bytes that are not a valid frame, so its stream can no longer be trusted. The host
     /// responds with [`HostAction::Close`].
     BadFrame { conn: ConnId, error: FrameError },

@@ -32,13 +32,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let checked = self
             .authorize_change(request, None, write.group, write.layer, range)
             .and_then(|()| self.check_layer_writable(volume, write.layer))
-            .and_then(|()| match &write.data {
-                WriteData::Data { bytes, checksums } => {
-                    let blocks = (0..range.count()).zip(checksums.iter().copied());
-                    self.verify(volume, range, blocks, bytes)
-                }
-                WriteData::Zero | WriteData::Discard => Ok(()),
-            });
+            .and_then(|()| self.verify_unless(request.is_verified, || verify_write(&write)));
         if let Err(failed) = checked {
             return self.respond(request, Message::Failed(failed));
         }
@@ -64,7 +58,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let checked = self
             .authorize_change(request, Some(copy.table), copy.group, copy.layer, copy.range)
             .and_then(|()| self.check_copy(request, &copy))
-            .and_then(|()| self.verify_copy(&copy));
+            .and_then(|()| self.verify_unless(request.is_verified, || verify_copy(&copy)));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
             Err(failed) => self.respond(request, Message::Failed(failed)),
@@ -103,14 +97,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.push(key, cost, QueuedRequest { request, task, work });
     }
 
-    pub(super) fn verify_copy(&self, copy: &Copy) -> Result<(), Failed> {
-        let with_data = (0..copy.range.count())
-            .zip(&copy.blocks)
-            .filter_map(|(i, block)| match block.content {
-                Content::Data(checksum) => Some((i, checksum)),
-                _ => None,
-            });
-        self.verify(copy.holder.volume, copy.range, with_data, &copy.bytes)
+    /// Verifies data that was fetched from another device.
+    pub(super) fn verify_fetched(&self, copy: &Copy) -> Result<(), Failed> {
+        self.verify_unless(false, || verify_copy(copy))
     }
 
     fn enqueue_copy(&mut self, request: &Request, copy: Copy) {
@@ -229,32 +218,65 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// Verifies the data in `bytes` against the sender's checksums, which also cover each block's position. `blocks`
-    /// yields the index within `range` and the checksum of each block in `bytes`, in order.
-    fn verify(
-        &self,
-        volume: VolumeId,
-        range: BlockRange,
-        blocks: impl Iterator<Item = (u32, Checksum)>,
-        bytes: &Bytes,
-    ) -> Result<(), Failed> {
-        if self.config.planted.is(Planted::ChecksumUnverified) {
-            return Ok(());
+    fn verify_unless(&self, is_verified: bool, verify: impl FnOnce() -> Result<(), Failed>) -> Result<(), Failed> {
+        match is_verified || self.config.planted.is(Planted::ChecksumUnverified) {
+            true => Ok(()),
+            false => verify(),
         }
-        for ((index, stated), content) in blocks.zip(bytes.as_chunks::<BLOCK_BYTES>().0.iter()) {
-            let block = range.volume_block(index);
-            let computed = block_checksum(volume, block, content);
-            if computed != stated {
-                let message = format!(
-                    "checksum mismatch in block {block} of volume {volume} (expected {:08x}, computed {:08x}): the \
-                     data was corrupted in transit; resend it",
-                    stated.0, computed.0
-                );
-                return Err(Failed::new(FailureKind::ChecksumMismatch, message));
-            }
-        }
-        Ok(())
     }
+}
+
+/// Whether `message` is a write or a copy whose data matches its checksums. A driver calls this outside the device's
+/// thread, and then passes the frame in [`HostEvent::VerifiedFrame`](super::HostEvent::VerifiedFrame).
+pub fn has_intact_data(message: &Message) -> bool {
+    match message {
+        Message::Write(write) => verify_write(write).is_ok(),
+        Message::Copy(copy) => verify_copy(copy).is_ok(),
+        _ => false,
+    }
+}
+
+fn verify_write(write: &Write) -> Result<(), Failed> {
+    match &write.data {
+        WriteData::Data { bytes, checksums } => {
+            let blocks = (0..write.range.count()).zip(checksums.iter().copied());
+            verify(write.holder.volume, write.range, blocks, bytes)
+        }
+        WriteData::Zero | WriteData::Discard => Ok(()),
+    }
+}
+
+fn verify_copy(copy: &Copy) -> Result<(), Failed> {
+    let with_data = (0..copy.range.count())
+        .zip(&copy.blocks)
+        .filter_map(|(i, block)| match block.content {
+            Content::Data(checksum) => Some((i, checksum)),
+            _ => None,
+        });
+    verify(copy.holder.volume, copy.range, with_data, &copy.bytes)
+}
+
+/// Verifies the data in `bytes` against the sender's checksums, which also cover each block's position. `blocks` yields
+/// the index within `range` and the checksum of each block in `bytes`, in order.
+fn verify(
+    volume: VolumeId,
+    range: BlockRange,
+    blocks: impl Iterator<Item = (u32, Checksum)>,
+    bytes: &Bytes,
+) -> Result<(), Failed> {
+    for ((index, stated), content) in blocks.zip(bytes.as_chunks::<BLOCK_BYTES>().0.iter()) {
+        let block = range.volume_block(index);
+        let computed = block_checksum(volume, block, content);
+        if computed != stated {
+            let message = format!(
+                "checksum mismatch in block {block} of volume {volume} (expected {:08x}, computed {:08x}): the data \
+                 was corrupted in transit; resend it",
+                stated.0, computed.0
+            );
+            return Err(Failed::new(FailureKind::ChecksumMismatch, message));
+        }
+    }
+    Ok(())
 }
 
 fn copy_request(copy: Copy) -> StoreRequest {

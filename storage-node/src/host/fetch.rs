@@ -17,7 +17,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::api::PeerId;
-use super::limits::HostLimits;
+use super::limits::{FETCH_BACKLOG_COST_MAX, HostLimits};
 use super::{ConnId, DeviceHost, HostAction, ReplicaStore, Request};
 
 /// State of all fetches (copies of blocks that this device reads directly from other devices): the connections to the
@@ -31,6 +31,8 @@ pub(super) struct Fetches {
     len: usize,
     /// Bytes requested from source devices and not yet received.
     bytes_in_flight: u64,
+    /// Whether reads from source devices wait, because too much of what was fetched still waits for the store.
+    pub(super) is_backlogged: bool,
     /// Total bytes fetched since startup.
     fetched: u64,
     /// Time at which any source device last delivered blocks.
@@ -372,7 +374,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Sends reads for waiting fetches, as far as the in-flight limits allow.
-    fn send_peer_reads(&mut self) {
+    pub(super) fn send_peer_reads(&mut self) {
+        self.fetches.is_backlogged = self.queues.repair_backlog() >= FETCH_BACKLOG_COST_MAX;
+        if self.fetches.is_backlogged {
+            return;
+        }
         let limits = self.config.limits;
         let mut ids: Vec<PeerId> = self.fetches.peers.keys().copied().collect();
         // Serve the least busy connections first; otherwise the oldest would always use up the byte limit.
@@ -443,7 +449,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .map_err(|failed| failed.to_string())
             .and_then(|response| fetch.copy(response).map_err(str::to_string))
             .and_then(|copy| {
-                self.verify_copy(&copy)
+                self.verify_fetched(&copy)
                     .map_err(|failed| failed.to_string())
                     .map(|()| copy)
             });

@@ -43,6 +43,7 @@ use cairn_proto::doubt::DoubtUpdate;
 use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::limits::BULK_BYTES_MIN;
 use cairn_proto::marks::DigestRange;
 use cairn_proto::message::{CollectSnapshot, Empty, Envelope, Failed, FailureKind, Holder, Message, ReadSnapshot};
 use cairn_proto::replica::ReplicaRules;
@@ -50,6 +51,7 @@ use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::TableStamp;
 use compact_read::FragmentedRanges;
+pub use data::has_intact_data;
 pub use doubts::CommitVerdict;
 use fetch::Fetches;
 pub use late_writes::{CheckOutcome, FoundWrite, WriteCheck};
@@ -84,6 +86,8 @@ struct Request {
     read_target: Option<readers::ReadTarget>,
     /// Size of the request's data payload in bytes.
     bytes: u64,
+    /// Whether that payload is known to match its checksums.
+    is_verified: bool,
     /// Time at which the request arrived.
     arrived: Time,
 }
@@ -274,7 +278,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             HostEvent::Revoked(keys) => self.revoke(keys),
             HostEvent::StoreRevoked(list) => self.store_revoked(&list),
             HostEvent::Roots(roots) => self.set_roots(roots),
-            HostEvent::Frame { conn, envelope } => self.handle_frame(conn, envelope),
+            HostEvent::Frame { conn, envelope } => self.handle_frame(conn, envelope, false),
+            HostEvent::VerifiedFrame { conn, envelope } => self.handle_frame(conn, envelope, true),
             HostEvent::BadFrame { conn, error } => self.close(conn, CloseReason::BadFrame(error)),
             HostEvent::Disconnected { conn } => self.forget(conn),
             HostEvent::PeerConnected { peer } => self.peer_connected(peer),
@@ -353,6 +358,13 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub fn set_congested(&mut self, conn: ConnId, congested: bool) {
         if let Some(connection) = self.connections.get_mut(&conn) {
             connection.congested = congested;
+        }
+    }
+
+    /// Pauses or resumes only the long reads of a connection, whose responses take its bulk lane.
+    pub fn set_bulk_congested(&mut self, conn: ConnId, congested: bool) {
+        if let Some(connection) = self.connections.get_mut(&conn) {
+            connection.is_bulk_congested = congested;
         }
     }
 
@@ -565,7 +577,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    fn handle_frame(&mut self, conn: ConnId, envelope: Envelope) {
+    fn handle_frame(&mut self, conn: ConnId, envelope: Envelope, is_verified: bool) {
         let now = self.now;
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
@@ -590,11 +602,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 let name = message.name();
                 self.close(conn, CloseReason::Unexpected(name));
             }
-            (_, true) => self.handle_request(conn, envelope),
+            (_, true) => self.handle_request(conn, envelope, is_verified),
         }
     }
 
-    fn handle_request(&mut self, conn: ConnId, envelope: Envelope) {
+    fn handle_request(&mut self, conn: ConnId, envelope: Envelope, is_verified: bool) {
         let bytes = envelope.message.data_bytes() as u64;
         let limits = &self.config.limits;
         let connection = self.connections.get_mut(&conn).expect("it was looked up before");
@@ -612,6 +624,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             holder: holder_of(&envelope.message),
             read_target: None,
             bytes,
+            is_verified,
             arrived: self.now,
         };
         connection.requests += 1;
@@ -722,16 +735,24 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let connections = &self.connections;
             let tables = &self.tables;
             let store = &self.store;
-            let must_wait = |request: &Request| {
-                connections.get(&request.conn).is_some_and(|it| it.congested)
+            let must_wait = |queued: &QueuedRequest, request: &Request| {
+                let is_long_read = || !queued.is_write() && queued.bytes() >= BULK_BYTES_MIN as u64;
+                let connection = connections.get(&request.conn);
+                connection.is_some_and(|it| it.congested || (it.is_bulk_congested && is_long_read()))
                     || tables.holds_readers(request.holder.volume)
             };
             let is_blocked = |queued: &QueuedRequest| match queued.task {
                 Task::Walk(group, _) | Task::Check(group) => tables.holds_readers(group.volume),
                 Task::Copy { .. } if queued.is_resync() && store.throttles_copies() => true,
-                _ => queued.request.as_ref().is_some_and(must_wait),
+                _ => queued
+                    .request
+                    .as_ref()
+                    .is_some_and(|request| must_wait(queued, request)),
             };
             let Some((mut queued, permit)) = self.queues.next(self.now, is_blocked) else {
+                if self.fetches.is_backlogged {
+                    self.send_peer_reads();
+                }
                 return;
             };
             self.resolve_head(&mut queued);

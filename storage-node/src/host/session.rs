@@ -35,6 +35,8 @@ pub(super) struct Connection {
     pub(super) refused: u32,
     /// Whether the connection's requests are paused because responses are produced faster than they can be sent.
     pub(super) congested: bool,
+    /// Whether the same holds for its long reads alone, because its bulk lane is congested.
+    pub(super) is_bulk_congested: bool,
     /// Highest counter of metadata disaster recoveries that this client is known to have seen. If the device knows a
     /// higher one, the client has missed a recovery and is notified.
     pub(super) incarnation: Option<ClusterIncarnation>,
@@ -94,6 +96,7 @@ impl Connection {
             bytes: 0,
             refused: 0,
             congested: false,
+            is_bulk_congested: false,
             incarnation: None,
             proofs: BTreeMap::new(),
             snapshots: BTreeMap::new(),

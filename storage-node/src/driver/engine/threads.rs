@@ -30,7 +30,7 @@ use super::discard::discard;
 use super::{Completion, SystemCalls};
 use crate::driver::connection::ReceiveTarget;
 use crate::driver::limits::{EPOLL_EVENTS_MAX, READ_WORKERS_MAX, WRITE_WORKERS_MAX};
-use crate::driver::mailbox::Mailbox;
+use crate::driver::mailbox::Receiver;
 use crate::host::ConnId;
 
 /// The epoll key of the eventfd that workers signal. Sockets use their connection id, which counts from zero.
@@ -54,7 +54,7 @@ pub(super) struct Threads {
     writers: WorkerPool<DiskJob>,
     /// The submission time of each disk operation in flight.
     disk_operations: Slab<Time>,
-    disk_results: Arc<Mailbox<DiskResult>>,
+    disk_results: Receiver<DiskResult>,
     disk_event: OwnedFd,
     disk_completions: VecDeque<DiskResult>,
     calls: SystemCalls,
@@ -86,9 +86,9 @@ impl Threads {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let disk_event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         epoll::add(&epoll, &disk_event, EventData::new_u64(DISK_KEY), EventFlags::IN)?;
-        let disk_results = Mailbox::new(disk_event.try_clone()?);
+        let disk_results = Receiver::new(disk_event.try_clone()?);
         let pool = |thread_name, threads_max| {
-            let results = disk_results.clone();
+            let results = disk_results.mailbox.clone();
             WorkerPool::new(thread_name, threads_max, move |job: DiskJob| results.send(job.run()))
         };
         Ok(Threads {

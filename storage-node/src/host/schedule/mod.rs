@@ -182,6 +182,11 @@ impl<T: Job> Scheduler<T> {
         !self.lanes[Class::Repair as usize].queues.is_empty()
     }
 
+    /// Returns the total scheduling cost of the queued repair requests.
+    pub(super) fn repair_backlog(&self) -> u64 {
+        self.lanes[Class::Repair as usize].queues.backlog()
+    }
+
     /// Sets whether a copy stops all other I/O of the device, for a flush or a seek. If so, copies get only a share of
     /// the time while a quiet guest is active (rule DS6).
     pub(super) fn set_copies_stall_guests(&mut self, stalls: bool) {

@@ -71,6 +71,11 @@ impl<T> RoundRobin<T> {
             .map(|(_, item)| item)
     }
 
+    /// Returns the total cost of the queued requests.
+    pub(super) fn backlog(&self) -> u64 {
+        self.queues.values().map(|queue| queue.backlog).sum()
+    }
+
     /// Returns the request at the front of the queue of `volume`.
     pub(super) fn first(&self, volume: VolumeId) -> Option<&T> {
         Some(&self.queues.get(&volume)?.items[0].1)

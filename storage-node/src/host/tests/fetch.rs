@@ -170,6 +170,44 @@ fn fetch_reads_from_peer_and_writes_a_local_copy() {
 }
 
 #[test]
+fn fetched_blocks_that_wait_for_the_store_hold_back_further_reads() {
+    let mut world = World::new();
+    let conn = world.take(1);
+    world.host.set_congested(conn, true);
+    let fetch = Fetch {
+        range: range(0, 256),
+        ..fetch_of(1, 0)
+    };
+    for number in 0..100 {
+        let envelope = Envelope {
+            class: cairn_proto::frame::Class::Repair,
+            ..Envelope::new(Correlation(1000 + number), Message::Fetch(fetch.clone()))
+        };
+        world.event(HostEvent::Frame { conn, envelope });
+    }
+    let peer = world.other_is_there();
+    let respond_to_all = |world: &mut World| {
+        let mut reads = 0;
+        while let Some(read) = world.sent_to(peer) {
+            let response = ReadResponse {
+                blocks: vec![answer_of().blocks[1]; 256],
+                bytes: Vec::new(),
+                ..answer_of()
+            };
+            world.peer_says(peer, read.correlation, Message::ReadAnswer(response));
+            reads += 1;
+        }
+        reads
+    };
+    let before = respond_to_all(&mut world);
+    assert!((60..80).contains(&before), "{before} reads of 1 MiB");
+    world.host.set_congested(conn, false);
+    world.pass(1);
+    world.store_ends();
+    assert_eq!(before + respond_to_all(&mut world), 100);
+}
+
+#[test]
 fn read_at_the_source_is_as_urgent_as_its_fetch() {
     for urgent in [false, true] {
         let mut world = World::new();

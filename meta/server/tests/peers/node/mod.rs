@@ -6,6 +6,7 @@ mod channels;
 mod dedicated;
 mod failed;
 mod fetch;
+mod lanes;
 mod operators;
 mod refusals;
 mod wire;

@@ -1,0 +1,127 @@
+//! Starts and stops the relay threads of one kind, and spreads connections over them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::thread::JoinHandle;
+
+use cairn_trust::Identity;
+use cairn_trust::pending_connections::PendingConnections;
+use cairn_wire::bulk::become_bulk_thread;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::Relay;
+use crate::driver::budget::Budget;
+use crate::driver::engine::Engine;
+use crate::driver::limits::{DriverLimits, RELAYS_MAX};
+use crate::driver::mailbox::{Mailbox, Receiver, RelayMessage, WakeBatch};
+use crate::driver::network::Network;
+use crate::driver::port::DeviceRegistry;
+
+/// The connections that a relay serves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::driver) enum RelayKind {
+    /// New connections of a node with several devices.
+    Main,
+    /// Bulk connections. The thread has a low CPU weight.
+    Bulk,
+}
+
+/// Returns the maximum number of relays of one kind on this machine.
+pub(in crate::driver) fn relays_max() -> usize {
+    static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    (*CORES / 2).clamp(1, RELAYS_MAX)
+}
+
+/// The running relays of one kind.
+pub(in crate::driver) struct RelayThreads {
+    kind: RelayKind,
+    identity: Identity,
+    limits: DriverLimits,
+    /// The last one has received the most recent connection.
+    running: Vec<(Arc<Mailbox<RelayMessage>>, JoinHandle<()>)>,
+    /// Set by a relay that could not create its I/O engine. A further one would fail too, and lose its connection.
+    lacks_engines: Arc<AtomicBool>,
+}
+
+impl RelayThreads {
+    pub(in crate::driver) fn new(kind: RelayKind, identity: Identity, limits: DriverLimits) -> RelayThreads {
+        RelayThreads {
+            kind,
+            identity,
+            limits,
+            running: Vec::new(),
+            lacks_engines: Arc::default(),
+        }
+    }
+
+    /// Returns the mailbox of the relay that is to serve the next connection, round-robin. Starts a relay while fewer
+    /// than `wanted` run, which also replaces one that has panicked.
+    ///
+    /// # Errors
+    /// No relay runs, and none can be started.
+    pub(in crate::driver) fn next(
+        &mut self,
+        devices: &Arc<DeviceRegistry>,
+        wanted: usize,
+    ) -> io::Result<Arc<Mailbox<RelayMessage>>> {
+        self.running.retain(|(mailbox, _)| !mailbox.is_closed());
+        let wanted = if self.lacks_engines.load(Ordering::Relaxed) {
+            1
+        } else {
+            wanted
+        };
+        match (self.running.len() < wanted).then(|| self.start(devices.clone())) {
+            Some(Ok(relay)) => self.running.push(relay),
+            Some(Err(error)) if self.running.is_empty() => return Err(error),
+            Some(Err(_)) | None => self.running.rotate_left(1),
+        }
+        Ok(self.running.last().expect("there is at least one").0.clone())
+    }
+
+    fn start(&self, devices: Arc<DeviceRegistry>) -> io::Result<(Arc<Mailbox<RelayMessage>>, JoinHandle<()>)> {
+        let (kind, identity, limits) = (self.kind, self.identity.clone(), self.limits);
+        let event = eventfd(0, EventfdFlags::CLOEXEC)?;
+        let mail = Receiver::new(event.try_clone()?);
+        let mailbox = mail.mailbox.clone();
+        let lacks_engines = self.lacks_engines.clone();
+        let name = match kind {
+            RelayKind::Main => "cairn-relay",
+            RelayKind::Bulk => "cairn-bulk",
+        };
+        let thread = std::thread::Builder::new().name(name.to_string()).spawn(move || {
+            if kind == RelayKind::Bulk {
+                become_bulk_thread();
+            }
+            let budget = Budget::for_incomplete_frames(limits.receive_bytes);
+            let relay = Relay {
+                kind,
+                network: Network::new("all".to_string(), identity, limits, budget),
+                devices,
+                mail,
+                batch: WakeBatch::default(),
+                clients: BTreeMap::new(),
+                unused: PendingConnections::default(),
+                routes: BTreeMap::new(),
+                peers: BTreeMap::new(),
+                is_stopping: false,
+            };
+            let engine = Engine::new(limits.io_engine).map_err(io::Error::other);
+            lacks_engines.fetch_or(engine.is_err(), Ordering::Relaxed);
+            if let Err(error) = engine.and_then(|engine| relay.run(engine, &Rc::new(event))) {
+                tracing::error!(%error, "the I/O engine of a network thread failed; its clients will reconnect");
+            }
+        })?;
+        Ok((mailbox, thread))
+    }
+
+    /// Stops the relays, and waits for them.
+    pub(in crate::driver) fn stop(self) {
+        for (mailbox, _) in &self.running {
+            mailbox.send(RelayMessage::Stop);
+        }
+        self.running.into_iter().for_each(|(_, thread)| drop(thread.join()));
+    }
+}

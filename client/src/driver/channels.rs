@@ -165,10 +165,10 @@ impl Channels {
 
     /// Returns whether the unsent data on this connection exceeds its size limit. Flow control keeps a working
     /// connection below that limit.
-    pub(super) fn is_overfull(&self, outbox: &Outbox) -> bool {
+    pub(super) fn is_overfull(&self, unsent_bytes: u64) -> bool {
         if self.sharing != Sharing::Shared {
-            return outbox.bytes() > DEVICE_OUTBOX_BYTES_MAX;
+            return unsent_bytes > DEVICE_OUTBOX_BYTES_MAX;
         }
-        outbox.bytes() > SHARED_OUTBOX_BYTES_MAX || self.open.values().any(|it| it.held_bytes > DEVICE_OUTBOX_BYTES_MAX)
+        unsent_bytes > SHARED_OUTBOX_BYTES_MAX || self.open.values().any(|it| it.held_bytes > DEVICE_OUTBOX_BYTES_MAX)
     }
 }

@@ -10,12 +10,10 @@ use std::net::SocketAddr;
 use cairn_proto::frame::{ChannelId, window_cost};
 use cairn_proto::message::{Envelope, Ticket};
 
+use super::lanes::Route;
 use super::limits::{DEDICATED_CONNECTIONS_MAX, EARLY_BYTES_MAX};
 use super::thread::Driver;
 use crate::core::api::ConnId;
-
-/// The key of a connection in the driver's table, and a channel on it.
-type Route = (usize, ChannelId);
 
 /// One of the two ways that a session's frames can take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -69,13 +69,14 @@ pub const NAMED_VOLUMES_MAX: usize = 512;
 /// Size of the receive buffer of a connection to a storage node.
 pub const FRAME_READ_AHEAD_BYTES: usize = 128 << 10;
 const _: () = assert!(FRAME_READ_AHEAD_BYTES >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
-/// Maximum number of helper threads of one driver thread: one for each of three replicas, and one for a read.
-pub const HELPERS_MAX: usize = 4;
-/// Number of plaintext bytes after which a helper takes no further buffer to send, and returns the connection.
-/// Responses on that connection wait meanwhile.
-pub const TRANSFER_SEND_BYTES: u64 = FRAME_DATA_BYTES_MAX as u64;
-/// Number of received bytes after which a helper returns the connection, even if the current frame is incomplete.
-pub const TRANSFER_RECEIVE_BYTES_MAX: usize = 2 * FRAME_DATA_BYTES_MAX;
+/// Maximum number of bulk threads of one driver thread: one for each of three replicas, and one for a further node.
+pub const BULK_THREADS_MAX: usize = 4;
+/// Cost of the frames that wait for the driver thread, from which a bulk thread stops reading their connection.
+pub const BULK_UNDELIVERED_BYTES_MAX: u64 = 8 * FRAME_DATA_BYTES_MAX as u64;
+/// Time without a frame after which a connection with bulk lanes is pinged, if nothing is expected on it.
+pub const IDLE_LANE_PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which a session does without a bulk lane after it has failed to open one.
+pub const LANE_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum bytes queued for sending to one device; beyond this the connection is closed. The core's flow control stays
 /// well below it.
 pub const DEVICE_OUTBOX_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;

@@ -14,7 +14,6 @@ use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::frontends::{Entry, FrontendId};
-use super::helpers::Transfer;
 use super::meta::OpenError;
 use super::meta::snapshots::Bases;
 use crate::core::api::{Advice, ConnId, MetaError, MetaResponse, VolumeDescription, VolumeHandle};
@@ -139,8 +138,6 @@ pub(super) enum Command {
         description: VolumeDescription,
         reply: oneshot::Sender<RepairOutcome>,
     },
-    /// A connection that a helper thread returns, or the panic of that helper.
-    Transferred(std::thread::Result<Box<Transfer>>),
     /// Start a new frontend on this thread.
     Add(Box<dyn Frontend>),
     /// Adopt a frontend that has moved here to open one of this thread's volumes.
@@ -177,11 +174,16 @@ impl Mailbox {
         let was_empty = commands.is_empty();
         commands.push_back(command);
         drop(queue);
-        // One wake-up covers the whole queue. It can fail only if the thread is exiting, and the thread then closes the
-        // mailbox.
+        // One wake-up covers the whole queue.
         if was_empty {
-            let _ = self.waker.wake();
+            self.wake();
         }
+    }
+
+    /// Wakes the thread, without taking a lock.
+    pub(super) fn wake(&self) {
+        // Waking can fail only if the thread is exiting, and the thread then closes the mailbox.
+        let _ = self.waker.wake();
     }
 
     pub(super) fn take(&self) -> VecDeque<Command> {

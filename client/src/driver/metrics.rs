@@ -104,8 +104,6 @@ pub(super) struct Metrics {
     device_queued: GaugeShare,
     pub(super) device_sent_bytes: Counter,
     pub(super) device_received_bytes: Counter,
-    helper_sent_bytes: Counter,
-    helper_received_bytes: Counter,
     pub(super) device_refused: Counter,
     pub(super) device_wrong_key: Counter,
     pub(super) device_handshakes: Counter,
@@ -156,8 +154,6 @@ impl Metrics {
             device_queued: GaugeShare::of(gauge!("cairn_client_device_requests", "state" => "queued")),
             device_sent_bytes: counter!("cairn_client_device_sent_bytes_total"),
             device_received_bytes: counter!("cairn_client_device_received_bytes_total"),
-            helper_sent_bytes: counter!("cairn_client_helper_bytes_total", "direction" => "sent"),
-            helper_received_bytes: counter!("cairn_client_helper_bytes_total", "direction" => "received"),
             device_refused: counter!("cairn_client_device_refused_total"),
             device_wrong_key: counter!("cairn_client_device_wrong_key_total"),
             device_handshakes: counter!("cairn_client_device_handshakes_total"),
@@ -207,14 +203,6 @@ impl Metrics {
     pub(super) fn read_ahead(&self, bytes: ReadAheadBytes) {
         self.read_ahead_bytes.increment(bytes.read);
         self.read_ahead_used_bytes.increment(bytes.used);
-    }
-
-    /// Counts the bytes that a helper thread has written to a socket, and read from it.
-    pub(super) fn transferred(&self, sent_bytes: usize, received_bytes: usize) {
-        self.device_sent_bytes.increment(sent_bytes as u64);
-        self.helper_sent_bytes.increment(sent_bytes as u64);
-        self.device_received_bytes.increment(received_bytes as u64);
-        self.helper_received_bytes.increment(received_bytes as u64);
     }
 
     pub(super) fn written_back(&self, blocks: u64) {

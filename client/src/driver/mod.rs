@@ -19,14 +19,15 @@ pub mod socket;
 #[cfg(any(test, debug_assertions, feature = "testing"))]
 pub mod testing;
 
+mod bulk;
 mod channels;
 pub(crate) mod context;
 mod dedicated;
 mod directory;
 mod frontends;
-mod helpers;
 mod host;
 mod keyring;
+mod lanes;
 mod load;
 mod loss;
 pub(crate) mod mailbox;

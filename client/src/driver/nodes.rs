@@ -1,5 +1,7 @@
 //! The driver's connections to storage nodes. Each carries the core's sessions with one or more devices.
 
+mod bulk;
+
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -9,6 +11,7 @@ use cairn_api::internal::PathFault;
 use cairn_proto::frame::{ChannelId, EncodedFrame};
 use cairn_proto::ids::Correlation;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::lane::needs_bulk_lane;
 use cairn_proto::message::{Empty, Envelope, Hello, Message, Purpose, Ticket, features};
 use cairn_proto::time::Time;
 use cairn_trust::TrustError;
@@ -20,9 +23,10 @@ use cairn_wire::tls::{Encryption, TlsError};
 use mio::Interest;
 use mio::net::{TcpStream, UnixStream};
 
+use super::bulk::BulkSocket;
 use super::channels::{Channels, Session, Sharing};
 use super::dedicated::Path;
-use super::helpers::Transfer;
+use super::lanes::SilenceTimer;
 use super::limits::{ADDRESS_TIMEOUT, ADDRESSES_MAX, LOST_LATELY, LOST_MAX, RECONNECT_JITTER_MAX, ROUNDS_MAX};
 use super::loss::LossSampler;
 use super::meta::Job;
@@ -49,21 +53,33 @@ enum Stage {
     },
     /// The socket is connected. The addresses in `rest` are tried if the peer fails authentication.
     Up {
-        /// `None` while a helper thread has the transport.
-        transport: Option<Box<Transport>>,
+        transport: Box<Transport>,
         address: SocketAddr,
         rest: VecDeque<SocketAddr>,
     },
+    /// The peer has authenticated, and a bulk thread owns the socket.
+    Bulk(BulkSocket),
 }
 
 impl Stage {
-    /// Returns the transport, if the socket is connected and no helper has it.
+    /// Returns the transport, if the socket is connected and this thread owns it.
     fn transport(&mut self) -> Option<&mut Transport> {
         match self {
-            Stage::Up { transport, .. } => transport.as_deref_mut(),
+            Stage::Up { transport, .. } => Some(transport),
             _ => None,
         }
     }
+}
+
+/// What the channels of a connection carry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Traffic {
+    /// Sessions whose long frames take a bulk lane.
+    Sessions,
+    /// Sessions for bulk data, which need no second lane. This makes a bulk connection.
+    BulkSessions,
+    /// The bulk lanes of sessions on other connections. This makes a bulk connection too.
+    Lanes,
 }
 
 /// The parameters of a connection to a storage node. The client's sessions with several devices share one connection if
@@ -74,7 +90,7 @@ pub(super) struct Target {
     pub(super) keys: Vec<Fingerprint>,
     pub(super) own_key: Fingerprint,
     pub(super) purpose: Purpose,
-    pub(super) is_bulk: bool,
+    pub(super) traffic: Traffic,
 }
 
 /// A connection to a node, or an attempt to make one.
@@ -94,13 +110,19 @@ pub(super) struct Link {
     /// low.
     measured: Option<(Correlation, Time)>,
     loss: LossSampler,
+    /// Set if the connection carries bulk lanes.
+    silence: Option<SilenceTimer>,
 }
 
 impl Link {
     /// Creates a connection that is not established yet. `first` gets its first channel.
-    fn new(first: Session, target: Target, path: Path) -> Box<Link> {
+    fn new(now: Time, first: Session, target: Target, path: Path) -> Box<Link> {
         let mut channels = Channels::default();
         channels.add(first);
+        let mut outbox = Outbox::default();
+        if target.traffic != Traffic::Sessions {
+            outbox.push_frame(control_frame(Message::Bulk(Empty)));
+        }
         Box::new(Link {
             readiness: Readiness::default(),
             first,
@@ -108,8 +130,9 @@ impl Link {
             channels,
             stage: Stage::Resolving,
             keys: target.keys.clone(),
+            silence: (target.traffic == Traffic::Lanes).then(|| SilenceTimer::new(now)),
             target,
-            outbox: Outbox::default(),
+            outbox,
             measured: None,
             loss: LossSampler::default(),
         })
@@ -133,42 +156,51 @@ impl Link {
         })
     }
 
-    /// Whether the next send would encrypt a part of a long frame.
-    fn has_long_output(&mut self) -> bool {
-        self.outbox.has_long_frame()
-            && self.readiness.writable
-            && self.stage.transport().is_some_and(|it| it.is_encrypted())
+    /// Queues a frame that only the drivers know.
+    fn send_control(&mut self, channel: ChannelId, message: Message) {
+        self.channels.send(channel, control_frame(message), &mut self.outbox);
+    }
+
+    fn carries_lanes(&self) -> bool {
+        self.target.traffic == Traffic::Lanes
     }
 
     pub(super) fn is_overdue(&self, now: Time) -> bool {
         match &self.stage {
             Stage::Connecting { deadline: at, .. } | Stage::Delayed { until: at, .. } => now >= *at,
-            Stage::Resolving | Stage::Up { .. } => false,
+            Stage::Resolving | Stage::Up { .. } | Stage::Bulk(_) => false,
         }
     }
 }
 
 impl Driver {
-    /// Opens `session`, the core's logical connection to one device. Multiplexes it onto an existing connection to the
-    /// device's node if one fits `target`, or else opens a new connection.
+    /// Opens `session`, the core's logical connection to one device, or its bulk lane if `target` is for lanes.
+    /// Multiplexes it onto an existing connection to the device's node if one fits `target`, or else opens a new one.
     pub(super) fn connect(&mut self, session: Session, target: Target) {
-        for (_, key) in self.links.range((target.clone(), 0)..=(target.clone(), usize::MAX)) {
-            if let Some(Source::Node(link)) = &mut self.sources[*key]
-                && link.channels.admits(session.device)
-            {
-                self.by_conn.insert(session.conn, (*key, link.channels.add(session)));
-                if link.channels.sharing == Sharing::Shared {
-                    self.core.handle(self.now, Event::Connected { conn: session.conn });
-                }
-                return;
+        let mut keys = self
+            .links
+            .range((target.clone(), 0)..=(target.clone(), usize::MAX))
+            .map(|(_, key)| *key);
+        let admits =
+            |key: &usize| matches!(&self.sources[*key], Some(Source::Node(it)) if it.channels.admits(session.device));
+        if let Some(key) = keys.find(admits)
+            && let Some(Source::Node(mut link)) = self.sources[key].take()
+        {
+            let channel = link.channels.add(session);
+            self.record_route(&link, session.conn, (key, channel));
+            if link.channels.sharing == Sharing::Shared {
+                self.channel_connected(&mut link, session.conn);
+                self.unsent.insert(key);
             }
+            self.sources[key] = Some(Source::Node(link));
+            return;
         }
         let key = self.sources.insert(None);
         self.links.insert((target.clone(), key));
         let conn = session.conn;
         let addresses = target.addresses.clone();
-        let link = Link::new(session, target, Path::Channel);
-        self.by_conn.insert(conn, (key, ChannelId::FIRST));
+        let link = Link::new(self.now, session, target, Path::Channel);
+        self.record_route(&link, conn, (key, ChannelId::FIRST));
         if self.keyring.are_revoked(&link.keys) {
             return self.link_gone(key, &link, true);
         }
@@ -182,19 +214,44 @@ impl Driver {
         }
     }
 
+    fn record_route(&mut self, link: &Link, conn: ConnId, route: (usize, ChannelId)) {
+        match link.carries_lanes() {
+            true => self.lanes.record_route(conn, route),
+            false => drop(self.by_conn.insert(conn, route)),
+        }
+    }
+
+    /// Lets the channel of the session `conn` send its first frame: a ticket if it is a lane, or else the core's hello.
+    fn channel_connected(&mut self, link: &mut Link, conn: ConnId) {
+        if !link.carries_lanes() {
+            return self.core.handle(self.now, Event::Connected { conn });
+        }
+        if let Some((channel, accept)) = self.lanes.acceptance(conn) {
+            link.send_control(channel, accept);
+        }
+    }
+
+    /// Handles the end of the channel that the session `conn` has had on `link`.
+    fn channel_gone(&mut self, link: &Link, conn: ConnId, refused: bool) {
+        match link.carries_lanes() {
+            true => self.lanes.record_loss(self.now, conn),
+            false => self.path_gone(conn, link.path, refused),
+        }
+    }
+
     /// Opens a dedicated connection for the session on `channel` of the connection `shared`, to the same address.
     pub(super) fn connect_dedicated(&mut self, (shared, channel): (usize, ChannelId), ticket: Ticket) {
         let Some(Source::Node(shared)) = &self.sources[shared] else {
             unreachable!("a session has a connection")
         };
         let (Stage::Up { address, .. }, Some(session)) = (&shared.stage, shared.channels.session(channel)) else {
-            unreachable!("the channel has delivered an invitation")
+            // The hello of a session on a bulk connection has asked for no invitation.
+            return;
         };
         let address = *address;
-        let mut link = Link::new(session, shared.target.clone(), Path::Dedicated);
+        let mut link = Link::new(self.now, session, shared.target.clone(), Path::Dedicated);
         link.channels.sharing = Sharing::Exclusive;
-        let accept = Envelope::new(Correlation(0), Message::Accept(ticket));
-        link.outbox.push_frame(accept.encode());
+        link.outbox.push_frame(control_frame(Message::Accept(ticket)));
         let key = self.sources.insert(None);
         self.links.insert((link.target.clone(), key));
         self.dedicated
@@ -265,7 +322,9 @@ impl Driver {
         match std::mem::replace(&mut link.stage, Stage::Resolving) {
             Stage::Connecting { rest, .. } => self.try_addresses(key, link, rest),
             Stage::Delayed { addresses, .. } => self.try_addresses(key, link, addresses),
-            Stage::Resolving | Stage::Up { .. } => panic!("no address of {} is being tried", link.first.device),
+            Stage::Resolving | Stage::Up { .. } | Stage::Bulk(_) => {
+                panic!("no address of {} is being tried", link.first.device)
+            }
         }
     }
 
@@ -290,7 +349,7 @@ impl Driver {
                 }
             }
         }
-        match self.receive(key, &mut link) {
+        match self.receive(&mut link) {
             Err(CloseReason::Tls(TlsError::Untrusted(why))) => self.handle_unauthenticated_peer(key, link, &why),
             result => self.put_back(key, link, result),
         }
@@ -302,9 +361,9 @@ impl Driver {
         let Stage::Up { address, rest, .. } = std::mem::replace(&mut link.stage, Stage::Resolving) else {
             unreachable!("a handshake was under way")
         };
-        if link.path == Path::Dedicated {
+        if link.path == Path::Dedicated || link.carries_lanes() {
             // The node may have got a new key since the session began. The session continues on its channel.
-            tracing::debug!(device = %link.first.device, %why, "can't authenticate a dedicated connection");
+            tracing::debug!(device = %link.first.device, %why, "can't authenticate a session's second connection");
             return self.link_gone(key, &link, true);
         }
         self.metrics.device_wrong_key.increment(1);
@@ -343,20 +402,20 @@ impl Driver {
             }
         };
         link.stage = Stage::Up {
-            transport: Some(Box::new(Transport::new(stream, wire))),
+            transport: Box::new(Transport::new(stream, wire)),
             address,
             rest,
         };
     }
 
-    /// Notifies the core that the session which has opened `link` can send its hello.
-    fn report_connected(&mut self, link: &Link) {
+    /// Lets the channel for which `link` was opened send its first frame.
+    fn report_connected(&mut self, link: &mut Link) {
         if link.path == Path::Channel {
-            self.core.handle(self.now, Event::Connected { conn: link.first.conn });
+            self.channel_connected(link, link.first.conn);
         }
     }
 
-    fn receive(&mut self, key: usize, link: &mut Link) -> Result<(), CloseReason> {
+    fn receive(&mut self, link: &mut Link) -> Result<(), CloseReason> {
         for _ in 0..ROUNDS_MAX {
             let Some(transport) = link.stage.transport().filter(|_| link.readiness.readable) else {
                 return Ok(());
@@ -373,20 +432,16 @@ impl Driver {
                 self.metrics.device_handshakes.increment(1);
                 self.report_connected(link);
             }
-            self.deliver(key, link)?;
+            self.deliver(link)?;
         }
         Ok(())
     }
 
-    /// Handles all completely received frames. If a long frame follows them, a helper decrypts it meanwhile.
-    fn deliver(&mut self, key: usize, link: &mut Link) -> Result<(), CloseReason> {
+    /// Handles all completely received frames.
+    fn deliver(&mut self, link: &mut Link) -> Result<(), CloseReason> {
         let transport = link.stage.transport().expect("this thread has the transport");
         let mut frames = std::mem::take(&mut self.frames);
         let parsed = transport.parse_frames(&mut frames);
-        if parsed.is_ok() && transport.has_long_input() {
-            self.start_transfer(key, link);
-            self.helpers.submit();
-        }
         for (channel, envelope) in frames.drain(..) {
             self.handle_frame(link, channel, envelope);
         }
@@ -398,10 +453,13 @@ impl Driver {
     /// Passes a frame to the core, except for channel control frames, which are handled here.
     fn handle_frame(&mut self, link: &mut Link, channel: ChannelId, envelope: Envelope) {
         link.channels.is_suspect = false;
+        if let Some(silence) = &mut link.silence {
+            silence.record_frame(self.now, channel == ChannelId::CONNECTION);
+        }
         if link.channels.sharing == Sharing::Unknown {
             for session in link.channels.detect_sharing(&envelope.message) {
                 match link.channels.sharing {
-                    Sharing::Shared => self.core.handle(self.now, Event::Connected { conn: session.conn }),
+                    Sharing::Shared => self.channel_connected(link, session.conn),
                     _ => self.connect(session, link.target.clone()),
                 }
             }
@@ -415,8 +473,10 @@ impl Driver {
             Message::Close(_) => {
                 link.channels.closed(channel);
                 link.measured = None;
-                self.path_gone(session.conn, link.path, false);
+                self.channel_gone(link, session.conn, false);
             }
+            _ if link.carries_lanes() => self.handle_lane_frame(link, channel, session, envelope),
+            Message::LaneOffer(ticket) => self.lanes.record_offer(session.conn, *ticket),
             Message::Invite(ticket) => self.dedicated.record_invitation(session.conn, *ticket),
             Message::Switch(_) => self.switch_path(link, channel, session),
             _ => {
@@ -448,52 +508,17 @@ impl Driver {
             self.end_session(session.conn, false);
             return self.path_gone(session.conn, link.path, false);
         };
-        let switch = Envelope::new(Correlation(0), Message::Switch(Empty));
-        link.channels.send(channel, switch.encode(), &mut link.outbox);
+        link.send_control(channel, Message::Switch(Empty));
         self.by_conn.insert(session.conn, next);
         for envelope in early {
             self.handle_response(link, session, envelope);
         }
     }
 
-    /// Lends the connection's transport to a helper, which starts at the next `Helpers::submit`.
-    fn start_transfer(&mut self, key: usize, link: &mut Link) {
-        let Stage::Up { transport, .. } = &mut link.stage else {
-            unreachable!("only a connected socket has long frames")
-        };
-        let transport = transport.take().expect("this thread has the transport");
-        self.helpers
-            .push(Transfer::new(key, transport, link.readiness, &link.outbox));
-        // From here on the flags collect only new events, which the helper may have missed (TL3).
-        link.readiness.readable = false;
-        link.readiness.writable = false;
-    }
-
-    /// Takes a transport back from a helper, and continues to serve its connection.
-    pub(super) fn finish_transfer(&mut self, transfer: Transfer) {
-        let key = transfer.key;
-        self.calls += transfer.calls;
-        self.metrics.transferred(transfer.sent_bytes, transfer.received_bytes);
-        let Some(Source::Node(mut link)) = self.sources[key].take() else {
-            // The connection was closed meanwhile. Dropping the transfer closes its socket.
-            self.sources.remove(key);
-            return;
-        };
-        link.outbox.advance(transfer.encrypted_bytes());
-        link.readiness.readable |= transfer.readiness.readable;
-        link.readiness.writable |= transfer.readiness.writable;
-        let Stage::Up { transport, .. } = &mut link.stage else {
-            unreachable!("a connection stays up while a helper has its transport")
-        };
-        *transport = Some(transfer.transport);
-        let result = transfer.result.and_then(|()| self.deliver(key, &mut link));
-        let result = result.and_then(|()| self.receive(key, &mut link));
-        self.put_back(key, link, result);
-    }
-
     /// Notifies the core of a `fault` in establishing `link`, for each session that waits for it.
     fn report_fault(&mut self, link: &Link, fault: PathFault) {
-        for Session { conn, .. } in link.channels.sessions().filter(|_| link.path == Path::Channel) {
+        let is_awaited = link.path == Path::Channel && !link.carries_lanes();
+        for Session { conn, .. } in link.channels.sessions().filter(|_| is_awaited) {
             self.core.handle(self.now, Event::PathFault { conn, fault });
         }
     }
@@ -528,13 +553,15 @@ impl Driver {
     pub(super) fn send(&mut self, to: &[ConnId], envelope: &Envelope) {
         let frame = envelope.encode();
         for conn in to {
-            let Some(&(key, channel)) = self.by_conn.get(conn) else {
+            let Some((key, channel)) = self.route_frame(*conn, &envelope.message) else {
                 continue;
             };
             let Some(Some(Source::Node(link))) = self.sources.get_mut(key) else {
                 continue;
             };
-            if link.measured.is_none() && envelope.message.is_request() {
+            // A response on another connection would never end the sample.
+            let is_one_lane = || link.target.traffic == Traffic::BulkSessions || !needs_bulk_lane(&envelope.message);
+            if link.measured.is_none() && envelope.message.is_request() && is_one_lane() {
                 link.measured = Some((envelope.correlation, self.now));
             }
             self.metrics.sent(&envelope.message);
@@ -559,11 +586,6 @@ impl Driver {
                 None => {}
             }
         }
-        for (key, link) in &mut links {
-            if link.has_long_output() {
-                self.start_transfer(*key, link);
-            }
-        }
         if links.len() > 1 {
             self.send_together(&mut links);
         }
@@ -571,8 +593,7 @@ impl Driver {
             let result = self.transmit(&mut link);
             self.put_back(key, link, result);
         }
-        // Helpers wake last, because they may take this thread's CPU.
-        self.helpers.submit();
+        self.bulk_threads.wake();
     }
 
     /// Sends on the writable `links` with a single system call, as much as the sockets accept immediately. Remaining
@@ -599,13 +620,21 @@ impl Driver {
             let count = transport.write(&mut link.outbox, &mut link.readiness, &mut self.calls)?;
             self.metrics.device_sent_bytes.increment(count as u64);
         }
-        match link.channels.is_overfull(&link.outbox) {
+        let mut unsent_bytes = link.outbox.bytes();
+        if let Stage::Bulk(socket) = &link.stage {
+            socket.send(&mut link.outbox);
+            unsent_bytes = socket.unsent_bytes();
+        }
+        match link.channels.is_overfull(unsent_bytes) {
             true => Err(CloseReason::Stuck),
             false => Ok(()),
         }
     }
 
     fn put_back(&mut self, key: usize, mut link: Box<Link>, result: Result<(), CloseReason>) {
+        if result.is_ok() && link.target.traffic != Traffic::Sessions {
+            self.pass_to_bulk_thread(key, &mut link);
+        }
         let watched = match link.stage.transport() {
             Some(it) => link
                 .readiness
@@ -619,6 +648,8 @@ impl Driver {
                 return self.link_gone(key, &link, false);
             }
             match link.path {
+                // A node closes the last lane together with its session, whose end is logged.
+                Path::Channel if link.carries_lanes() && link.channels.sessions().next().is_none() => {}
                 Path::Channel => {
                     tracing::info!(addresses = ?link.target.addresses, "connection to a storage node closed: {over}")
                 }
@@ -631,7 +662,7 @@ impl Driver {
                 .extend(link.channels.sessions().map(|it| (it.device, self.now)));
             return self.link_gone(key, &link, false);
         }
-        if link.output().is_some() {
+        if link.output().is_some() || (matches!(link.stage, Stage::Bulk(_)) && !link.outbox.is_empty()) {
             self.unsent.insert(key);
         }
         let can_read = link.readiness.readable && link.stage.transport().is_some();
@@ -645,7 +676,7 @@ impl Driver {
     pub(super) fn disconnect(&mut self, conn: ConnId) {
         let current = self.by_conn.remove(&conn);
         let paths = self.dedicated.remove(conn).unwrap_or([current, None]);
-        for (key, channel) in paths.into_iter().flatten() {
+        for (key, channel) in paths.into_iter().chain([self.lanes.remove(conn)]).flatten() {
             self.close_channel(key, channel);
         }
     }
@@ -669,10 +700,7 @@ impl Driver {
     }
 
     fn remove_link(&mut self, key: usize, link: &Link) {
-        // A helper's socket still raises events under `key`, so the key stays taken until the transfer ends (TL4).
-        if !matches!(link.stage, Stage::Up { transport: None, .. }) {
-            self.sources.remove(key);
-        }
+        self.sources.remove(key);
         self.links.remove(&(link.target.clone(), key));
         self.unsent.remove(&key);
     }
@@ -681,7 +709,7 @@ impl Driver {
         self.remove_link(key, link);
         link.channels
             .sessions()
-            .for_each(|session| self.path_gone(session.conn, link.path, refused));
+            .for_each(|session| self.channel_gone(link, session.conn, refused));
     }
 
     /// Notifies the core that its session `conn` has ended, unless it knows that. A path that is left is closed later.
@@ -690,6 +718,7 @@ impl Driver {
             return;
         }
         self.dedicated.record_end(conn);
+        self.lanes.record_end(conn);
         if refused {
             self.metrics.device_refused.increment(1);
         }
@@ -697,12 +726,16 @@ impl Driver {
     }
 }
 
+/// Encodes a message that only the drivers know.
+fn control_frame(message: Message) -> EncodedFrame {
+    Envelope::new(Correlation(0), message).encode()
+}
+
 /// Encodes the `hello` in `envelope`, with the feature flags that concern only the drivers.
 fn encode_hello(envelope: &Envelope, hello: &Hello, target: &Target) -> EncodedFrame {
-    let dedicated = if target.is_bulk {
-        features::NONE
-    } else {
-        features::DEDICATED
+    let dedicated = match target.traffic {
+        Traffic::Sessions => features::DEDICATED,
+        Traffic::BulkSessions | Traffic::Lanes => features::NONE,
     };
     let features = hello.features | features::CHANNELS | dedicated;
     let message = Message::Hello(Hello {

@@ -1,8 +1,9 @@
 //! The driver with stand-ins for the core and for meta. `cairn-export` has the tests with guests.
 
+mod bulk_threads;
 mod channels;
 mod dedicated;
-mod helpers;
+mod lanes;
 mod programs;
 mod tls;
 
@@ -61,7 +62,15 @@ fn write(blocks: u32) -> Message {
     })
 }
 
+/// Returns the next frame, other than a request for a bulk lane. Without an offer, long frames stay on the main lane.
 fn receive_frame(stream: &mut impl Read) -> Envelope {
+    let mut frames = std::iter::repeat_with(|| receive_any_frame(stream));
+    frames
+        .find(|it| !matches!(it.message, Message::LaneRequest(_)))
+        .unwrap()
+}
+
+fn receive_any_frame(stream: &mut impl Read) -> Envelope {
     let mut head = vec![0; FRAME_HEADER_BYTES];
     stream.read_exact(&mut head).unwrap();
     let header = FrameHeader::decode(head.first_chunk().unwrap()).unwrap();

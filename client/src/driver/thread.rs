@@ -20,19 +20,20 @@ use slab::Slab;
 use tokio::sync::oneshot;
 
 use super::Core;
+use super::bulk::BulkThreads;
 use super::channels::Session;
 use super::dedicated::DedicatedSessions;
 use super::frontends::{Entry, FrontendId, MetaTicket};
-use super::helpers::Helpers;
 use super::host::Host;
 use super::keyring::Keyring;
+use super::lanes::Lanes;
 use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, WATCHED_PER_CHECK};
 use super::load::Load;
 use super::mailbox::{Command, RepairOutcome};
 use super::meta::{Job, JobSenders, OpenError};
 use super::metrics::{Metrics, OpKind};
 use super::monitor::Monitor;
-use super::nodes::{Link, Target};
+use super::nodes::{Link, Target, Traffic};
 use super::peers::Peers;
 use super::snapshots::SnapshotReporter;
 use super::socket::SyscallCounts;
@@ -97,6 +98,7 @@ pub(super) struct Driver {
     /// carries its requests, and to its channel on that connection.
     pub(super) by_conn: BTreeMap<ConnId, (usize, ChannelId)>,
     pub(super) dedicated: DedicatedSessions,
+    pub(super) lanes: Lanes,
     /// The keys of all connections to nodes, ordered by target.
     pub(super) links: BTreeSet<(Target, usize)>,
     /// The ready queue: keys of frontends and connections that have work to do.
@@ -118,7 +120,7 @@ pub(super) struct Driver {
     pub(super) unsent: BTreeSet<usize>,
     /// Sends on several connections with one system call; `None` if io_uring is unavailable.
     pub(super) fan_out: Option<FanOut>,
-    pub(super) helpers: Helpers,
+    pub(super) bulk_threads: BulkThreads,
     /// Space for the frames of one read from a node. It is empty between reads, and kept to save an allocation.
     pub(super) frames: Vec<(ChannelId, Envelope)>,
     pub(super) volumes: Volumes,
@@ -171,6 +173,7 @@ impl Driver {
             sources: Slab::new(),
             by_conn: BTreeMap::new(),
             dedicated: DedicatedSessions::default(),
+            lanes: Lanes::default(),
             links: BTreeSet::new(),
             ready: VecDeque::new(),
             resumed: BTreeSet::new(),
@@ -188,7 +191,7 @@ impl Driver {
                     );
                 })
                 .ok(),
-            helpers: Helpers::new(peers.own_mailbox().clone()),
+            bulk_threads: BulkThreads::new(peers.own_mailbox().clone()),
             frames: Vec::new(),
             volumes: Volumes::new(peers.directory.clone()),
             repairing: BTreeMap::new(),
@@ -229,6 +232,9 @@ impl Driver {
             }
             for command in self.peers.own_mailbox().take() {
                 self.handle_command(command);
+            }
+            for report in self.bulk_threads.take_reports() {
+                self.handle_report(report);
             }
             if self.core.poll_timeout().is_some_and(|at| at <= self.now) {
                 self.core.handle_timeout(self.now);
@@ -345,6 +351,9 @@ impl Driver {
                 continue;
             }
             self.update_dedicated();
+            if self.update_lanes() {
+                continue;
+            }
             if self.unsent.is_empty() {
                 return;
             }
@@ -371,7 +380,11 @@ impl Driver {
                         keys,
                         own_key,
                         purpose,
-                        is_bulk,
+                        traffic: if is_bulk {
+                            Traffic::BulkSessions
+                        } else {
+                            Traffic::Sessions
+                        },
                     },
                 );
             }
@@ -488,8 +501,6 @@ impl Driver {
             Command::TaskResponseSent => {}
             Command::LoadInterval(interval) => self.load.interval = interval,
             Command::Repair { description, reply } => self.repair(description, reply),
-            Command::Transferred(Ok(transfer)) => self.finish_transfer(*transfer),
-            Command::Transferred(Err(panic)) => std::panic::resume_unwind(panic),
             Command::Add(frontend) if self.phase == Phase::Running => {
                 if let Err(error) = self.add(frontend) {
                     tracing::warn!(%error, "can't start serving a new guest connection");
@@ -638,6 +649,7 @@ impl Driver {
         self.notify_all(|| frontend::Event::Tick);
         self.report_load(self.metrics.busy);
         self.sample_packet_loss();
+        self.check_silent_lanes();
         self.report_awaited_keys();
         self.report_open_snapshots();
         self.metrics.read_ahead(self.core.take_read_ahead_bytes());

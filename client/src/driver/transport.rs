@@ -1,18 +1,18 @@
-//! The socket of a connection to a storage node, with its TLS session and receive buffers. One thread owns a transport
-//! at a time: the driver thread, or one of its [helpers](super::helpers).
+//! The socket of a connection to a storage node, with its TLS session and receive buffers. It belongs to the driver
+//! thread, or to one of its [bulk threads](super::bulk).
 
 use std::io;
 
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::frame::{ChannelId, FrameError};
+use cairn_proto::frame::{ChannelId, FrameError, window_cost};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_wire::frames::{FrameProgress, FrameReader};
-use cairn_wire::limits::{LONG_FRAME_BYTES_MIN, RECEIVE_BYTES_MAX};
+use cairn_wire::limits::RECEIVE_BYTES_MAX;
 use cairn_wire::outbox::Outbox;
 use cairn_wire::tls::{Encryption, RecordBuffer, TlsError};
 
-use super::limits::{FRAME_READ_AHEAD_BYTES, TRANSFER_RECEIVE_BYTES_MAX};
+use super::limits::FRAME_READ_AHEAD_BYTES;
 use super::socket::{ReadOutcome, Readiness, Stream, SyscallCounts};
 
 /// The reason why a connection to a node has ended.
@@ -31,6 +31,8 @@ pub(super) enum CloseReason {
     /// The node is not reading, and the send queue has exceeded its limit.
     #[error("the send queue is over its limit: the storage node is not reading from the connection")]
     Stuck,
+    #[error("the storage node has not responded to a ping")]
+    Silent,
 }
 
 /// A connected socket, and the state that turns its bytes into frames.
@@ -39,8 +41,6 @@ pub(super) struct Transport {
     pub(super) wire: Encryption,
     records: RecordBuffer,
     reader: FrameReader<BlockBuf>,
-    /// Whether the last read filled `records`, which shows that records arrive faster than they are decrypted.
-    has_backlog: bool,
 }
 
 impl Transport {
@@ -54,18 +54,12 @@ impl Transport {
             wire,
             records,
             reader: FrameReader::new(FRAME_READ_AHEAD_BYTES),
-            has_backlog: false,
         }
     }
 
-    /// Whether the connection uses TLS, and its handshake is complete.
-    pub(super) fn is_encrypted(&self) -> bool {
-        matches!(&self.wire, Encryption::Tls(tls) if !tls.is_handshaking())
-    }
-
-    /// Whether a long part of the current frame is still to be decrypted, and more of it waits in the socket.
-    pub(super) fn has_long_input(&self) -> bool {
-        self.has_backlog && self.reader.missing_data_bytes() >= LONG_FRAME_BYTES_MIN
+    /// Whether the connection uses TLS, and its handshake is not complete.
+    pub(super) fn is_handshaking(&self) -> bool {
+        matches!(&self.wire, Encryption::Tls(tls) if tls.is_handshaking())
     }
 
     /// Reads from the socket once, and returns the number of bytes. Earlier bytes must have been parsed or decrypted.
@@ -79,10 +73,7 @@ impl Transport {
         match self.wire {
             _ if outcome == ReadOutcome::End => return Err(CloseReason::Closed),
             Encryption::Plain => self.reader.received(outcome.count()),
-            Encryption::Tls(_) => {
-                self.records.received(outcome.count());
-                self.has_backlog = matches!(outcome, ReadOutcome::Bytes(_));
-            }
+            Encryption::Tls(_) => self.records.received(outcome.count()),
         }
         Ok(outcome.count())
     }
@@ -105,35 +96,20 @@ impl Transport {
     }
 
     /// Appends the complete frames among the received bytes to `frames`, also those before an error. Uses all received
-    /// bytes, unless it stops at [long input](Self::has_long_input).
-    pub(super) fn parse_frames(&mut self, frames: &mut Vec<(ChannelId, Envelope)>) -> Result<(), CloseReason> {
+    /// bytes. Returns the window cost of these frames.
+    pub(super) fn parse_frames(&mut self, frames: &mut Vec<(ChannelId, Envelope)>) -> Result<u64, CloseReason> {
+        let mut cost = 0;
         loop {
             let buffer = |bytes: usize| Some(BlockBuf::for_overwrite(bytes / BLOCK_BYTES));
             let progress = self.reader.next_frame(|_| Ok(()), buffer).map_err(CloseReason::Frame)?;
             if let FrameProgress::Frame(envelope) = progress {
-                frames.push((self.reader.last_frame().0, envelope));
-            } else if self.has_long_input() || self.decrypt()? == 0 {
-                return Ok(());
+                let (channel, bytes) = self.reader.last_frame();
+                cost += window_cost(bytes) as u64;
+                frames.push((channel, envelope));
+            } else if self.decrypt()? == 0 {
+                return Ok(cost);
             }
         }
-    }
-
-    /// Reads and decrypts until the current frame is complete or the socket is empty. Returns the number of bytes read.
-    pub(super) fn complete_frame(
-        &mut self,
-        readiness: &mut Readiness,
-        calls: &mut SyscallCounts,
-    ) -> Result<usize, CloseReason> {
-        let mut total = 0;
-        // The limit ends the loop if a node pads its records so that they carry almost no plaintext.
-        while total < TRANSFER_RECEIVE_BYTES_MAX {
-            while self.reader.missing_data_bytes() > 0 && self.decrypt()? > 0 {}
-            if self.reader.missing_data_bytes() == 0 || !readiness.readable {
-                break;
-            }
-            total += self.read(readiness, calls)?;
-        }
-        Ok(total)
     }
 
     /// Decrypts received records into the frame reader, and returns the number of plaintext bytes.

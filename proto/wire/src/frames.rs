@@ -133,11 +133,6 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         self.partial.is_some()
     }
 
-    /// Returns the number of data bytes that a partly received frame still lacks, or zero without such a frame.
-    pub fn missing_data_bytes(&self) -> usize {
-        self.partial.as_ref().map_or(0, |begun| begun.data.len() - begun.filled)
-    }
-
     /// Returns the channel and the total length in bytes of the frame that `next_frame` has just returned.
     pub fn last_frame(&self) -> (ChannelId, usize) {
         self.last

@@ -7,8 +7,6 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes};
 use cairn_proto::frame::EncodedFrame;
 
-use crate::limits::LONG_FRAME_BYTES_MIN;
-
 /// Maximum size of a buffer stored inline in the queue, without an allocation. Enough for a frame header.
 pub const INLINE_BYTES_MAX: usize = 64;
 
@@ -34,8 +32,6 @@ pub struct Outbox {
     /// Number of bytes of the first queued buffer that have already been written to the socket.
     sent: usize,
     bytes: u64,
-    /// Number of queued bytes up to the end of the last long frame.
-    long_end: u64,
 }
 
 impl Outbox {
@@ -74,16 +70,14 @@ impl Outbox {
     #[inline]
     pub fn push_frame(&mut self, frame: EncodedFrame) {
         self.push(frame.head);
-        let data_start = self.bytes;
         frame.data.into_iter().for_each(|piece| self.push(piece));
-        if self.bytes - data_start >= LONG_FRAME_BYTES_MIN as u64 {
-            self.long_end = self.bytes;
-        }
     }
 
-    /// Whether any byte of a frame with at least [`LONG_FRAME_BYTES_MIN`] bytes of data is queued.
-    pub fn has_long_frame(&self) -> bool {
-        self.long_end > 0
+    /// Enqueues all of `other`, of which nothing may have been written.
+    pub fn append(&mut self, mut other: Outbox) {
+        assert_eq!(other.sent, 0, "a part of the first buffer has been written");
+        self.bytes += other.bytes;
+        self.pieces.append(&mut other.pieces);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -125,22 +119,6 @@ impl Outbox {
         front
     }
 
-    /// Returns a queue that shares the first buffers of this one: as many as it takes to reach `bytes`, or all.
-    pub fn share_front(&self, bytes: u64) -> Outbox {
-        let mut front = Outbox::default();
-        for piece in &self.pieces {
-            let skip = if front.pieces.is_empty() { self.sent } else { 0 };
-            front.sent += skip;
-            front.bytes += (piece.as_slice().len() - skip) as u64;
-            front.pieces.push_back(piece.clone());
-            if front.bytes >= bytes {
-                break;
-            }
-        }
-        front.long_end = self.long_end.min(front.bytes);
-        front
-    }
-
     /// Removes `count` bytes from the front of the queue after they have been written.
     pub fn advance(&mut self, count: usize) {
         assert!(
@@ -149,7 +127,6 @@ impl Outbox {
             self.bytes
         );
         self.bytes -= count as u64;
-        self.long_end = self.long_end.saturating_sub(count as u64);
         self.sent += count;
         while let Some(first) = self.pieces.front() {
             let length = first.as_slice().len();
@@ -181,25 +158,6 @@ mod tests {
         assert_eq!((outbox.bytes(), outbox.pieces()), (0, 0));
     }
 
-    #[test]
-    fn outbox_reports_a_long_frame_until_its_last_byte_is_written() {
-        let frame = |bytes: usize| EncodedFrame {
-            head: Bytes::from_static(b"head"),
-            data: [Bytes::from(vec![0; bytes])].into_iter().collect(),
-        };
-        let mut outbox = Outbox::default();
-        outbox.push_frame(frame(LONG_FRAME_BYTES_MIN - 1));
-        outbox.push_frame(frame(LONG_FRAME_BYTES_MIN - 1));
-        assert!(!outbox.has_long_frame());
-        outbox.push_frame(frame(LONG_FRAME_BYTES_MIN));
-        let end = outbox.bytes() as usize;
-        outbox.push_frame(frame(10));
-        outbox.advance(end - 1);
-        assert!(outbox.has_long_frame());
-        outbox.advance(1);
-        assert!(!outbox.has_long_frame());
-    }
-
     proptest! {
         #[test]
         fn outbox_preserves_order_across_partial_writes(
@@ -209,7 +167,13 @@ mod tests {
             let mut outbox = Outbox::default();
             let mut expected = Vec::new();
             for (small, bytes) in &pieces {
-                if *small { outbox.push_small(bytes) } else { outbox.push(Bytes::copy_from_slice(bytes)) }
+                if *small {
+                    outbox.push_small(bytes);
+                } else {
+                    let mut other = Outbox::default();
+                    other.push(Bytes::copy_from_slice(bytes));
+                    outbox.append(other);
+                }
                 expected.extend_from_slice(bytes);
             }
             prop_assert_eq!(outbox.bytes(), expected.len() as u64);
@@ -223,9 +187,6 @@ mod tests {
                 let available: Vec<u8> = slices[..used].iter().flat_map(|s| s.to_vec()).collect();
                 prop_assert_eq!(&outbox.front(3).concat(), &available);
                 prop_assert!(!available.is_empty());
-                let shared = outbox.share_front(available.len() as u64);
-                prop_assert_eq!(shared.bytes(), available.len() as u64);
-                prop_assert_eq!(&shared.front(usize::MAX).concat(), &available);
                 let count = available.len().min(*limit);
                 got.extend_from_slice(&available[..count]);
                 outbox.advance(count);

@@ -1,5 +1,5 @@
-//! An export has one connection to a node, however many devices the node has, and another to each device that it keeps
-//! busy with small requests.
+//! An export has one connection to a node for short frames and one for long frames, however many devices the node has.
+//! It has a further one to each device that it keeps busy with small requests.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -17,6 +17,8 @@ use crate::support::cluster::{WHOLE_BOUND, json, log_of, metric};
 use crate::support::{cairn, cluster_dir};
 
 const MIB: u32 = 1 << 20;
+/// The number of connections that all sessions with a node share: one for each lane.
+const SHARED: usize = 2;
 /// The number and the size of requests that make a session busy.
 const SMALL_REQUESTS: (u32, u32) = (64, 4096);
 
@@ -79,16 +81,16 @@ fn handshakes(dev: &Dev) -> f64 {
 }
 
 #[test]
-fn four_devices_share_one_connection_that_survives_removal_of_three() {
+fn four_devices_share_connections_that_survive_removal_of_three() {
     let dev = start("auto");
     set_devices(&dev, &["b", "c", "d"].map(|name| dev.path().join("node-1").join(name)));
     let before = handshakes(&dev);
     let [mut first, _all] = guests(&dev, "4");
     // The kernel's list may skip or repeat a row while other tests connect.
-    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 1));
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == SHARED));
     set_devices(&dev, &[]);
     write_and_read(&mut first, 2);
-    assert_eq!(handshakes(&dev), before + 1.0);
+    assert_eq!(handshakes(&dev), before + SHARED as f64);
 }
 
 /// Writes and checks the first `count` blocks of `bytes` each, many at a time, until the node has `wanted` dedicated
@@ -121,16 +123,17 @@ fn busy_sessions_move_to_dedicated_connections_and_back_without_reconnecting() {
     let sessions = |dev: &Dev| log_of(dev, "node-1").matches("peer connected").count();
     let sessions_before = sessions(&dev);
     load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
-    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 3));
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == SHARED + 2));
+    // Long requests do not keep a session busy, so it moves back after 30 s.
     load_until_dedicated(&dev, &mut all, (8, MIB), 0);
-    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 1));
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == SHARED));
     load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
     assert_eq!(sessions(&dev), sessions_before);
 
     let line = dev.kill("node-1");
     dev.restart("node-1", &line);
     load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
-    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 3));
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == SHARED + 2));
 }
 
 #[test]
@@ -181,7 +184,7 @@ fn serve_beside_a_hanging_disk(io_engine: &str) {
     shim.heal();
     assert_eq!(all.poll(WHOLE_BOUND).unwrap().unwrap().error, 0);
     assert!(all.read(0, 32 * MIB) == data);
-    assert_eq!(handshakes(&dev), before + 1.0);
+    assert_eq!(handshakes(&dev), before + SHARED as f64);
 }
 
 #[test]

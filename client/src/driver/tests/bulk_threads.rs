@@ -1,18 +1,22 @@
-//! Long frames over TLS, which helper threads handle.
+//! Bulk sessions over TLS, whose sockets belong to bulk threads.
 
 use std::net::TcpStream;
 
 use cairn_trust::rustls::{ServerConnection, StreamOwned};
 
 use super::*;
-use crate::driver::limits::HELPERS_MAX;
+use crate::driver::limits::BULK_THREADS_MAX;
 
 /// Connects `conn` to a node of its own, and returns the node's end.
 fn connect(world: &Rig, conn: u64) -> StreamOwned<ServerConnection, TcpStream> {
     let node = TcpListener::bind("127.0.0.1:0").unwrap();
-    world.act(connect_action(conn, &[node.local_addr().unwrap().to_string()]));
-    let stream = tls::accept(&node);
-    stream.sock.set_read_timeout(Some(BOUND)).unwrap();
+    let mut action = connect_action(conn, &[node.local_addr().unwrap().to_string()]);
+    if let Action::Connect { is_bulk, .. } = &mut action {
+        *is_bulk = true;
+    }
+    world.act(action);
+    let mut stream = tls::accept(&node);
+    assert_eq!(receive_frame(&mut stream).message, Message::Bulk(Empty));
     world.wait_for_event(&format!("connected {conn}"));
     stream
 }
@@ -50,9 +54,9 @@ fn long_and_short_frames_keep_their_order_in_both_directions() {
 }
 
 #[test]
-fn stalled_nodes_do_not_block_helper_threads() {
+fn stalled_nodes_do_not_block_bulk_threads() {
     let world = start();
-    let last = HELPERS_MAX as u64;
+    let last = BULK_THREADS_MAX as u64;
     let mut streams: Vec<_> = (0..=last).map(|conn| connect(&world, conn)).collect();
     let mut healthy = streams.pop().unwrap();
     for stream in &mut streams {

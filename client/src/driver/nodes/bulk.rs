@@ -1,0 +1,145 @@
+//! The driver thread's end of its bulk connections, whose sockets belong to [bulk threads](crate::driver::bulk).
+
+use cairn_api::internal::PathFault;
+use cairn_proto::frame::ChannelId;
+use cairn_proto::lane::needs_bulk_lane;
+use cairn_proto::message::{Empty, Envelope, Message};
+
+use super::{Link, Stage, Target, Traffic, control_frame};
+use crate::core::api::{ConnId, Event};
+use crate::driver::bulk::{Report, SocketEvent, SocketId};
+use crate::driver::channels::Session;
+use crate::driver::lanes::{Route, SilenceAction};
+use crate::driver::thread::{Driver, Source};
+use crate::driver::transport::CloseReason;
+
+impl Driver {
+    fn link_mut(&mut self, key: usize) -> Option<&mut Link> {
+        match self.sources.get_mut(key)? {
+            Some(Source::Node(link)) => Some(link),
+            _ => None,
+        }
+    }
+
+    /// Returns the route for a `message` of the session `conn`, after queueing there what must precede it. Returns
+    /// `None` if the session has ended.
+    #[inline]
+    pub(super) fn route_frame(&mut self, conn: ConnId, message: &Message) -> Option<Route> {
+        let main = *self.by_conn.get(&conn)?;
+        if needs_bulk_lane(message) && self.link_mut(main.0)?.target.traffic == Traffic::BulkSessions {
+            return Some(main);
+        }
+        let now = self.now;
+        let dispatch = self.lanes.dispatch(now, conn, main, message)?;
+        let (key, channel) = dispatch.route;
+        if let Some(first) = dispatch.preceded_by {
+            self.link_mut(key)?.send_control(channel, first);
+        }
+        if let Some(key) = dispatch.bulk_link {
+            self.link_mut(key)?.silence.as_mut()?.record_use(now);
+        }
+        Some(dispatch.route)
+    }
+
+    /// Opens the bulk lane of the session `conn`, to the address that its main lane has.
+    pub(in crate::driver) fn connect_lane(&mut self, conn: ConnId) {
+        let (key, channel) = self.by_conn[&conn];
+        let main = self.link_mut(key).expect("a session has a connection");
+        let (Stage::Up { address, .. }, Some(session)) = (&main.stage, main.channels.session(channel)) else {
+            // The node has switched the session to a dedicated connection that it has not even accepted.
+            return self.lanes.record_loss(self.now, conn);
+        };
+        let target = Target {
+            addresses: vec![address.to_string()],
+            traffic: Traffic::Lanes,
+            ..main.target.clone()
+        };
+        self.connect(session, target);
+    }
+
+    /// Handles a frame on the bulk lane of `session`.
+    pub(super) fn handle_lane_frame(&mut self, link: &mut Link, channel: ChannelId, session: Session, frame: Envelope) {
+        let conn = session.conn;
+        if matches!(frame.message, Message::LaneReady(_)) && self.lanes.record_ready(conn) {
+            link.send_control(channel, Message::LaneReady(Empty));
+        } else if self.lanes.is_ready(conn) && self.by_conn.contains_key(&conn) {
+            self.handle_response(link, session, frame);
+        }
+    }
+
+    /// Gives the socket of a bulk connection to a bulk thread, if this thread has it and its handshake is complete. If
+    /// no bulk thread can be started, this thread keeps it.
+    pub(super) fn pass_to_bulk_thread(&mut self, key: usize, link: &mut Link) {
+        let Some(transport) = link.stage.transport().filter(|it| !it.is_handshaking()) else {
+            return;
+        };
+        if self.bulk_threads.prepare() && self.poll.registry().deregister(&mut transport.stream).is_ok() {
+            let Stage::Up { transport, .. } = std::mem::replace(&mut link.stage, Stage::Resolving) else {
+                unreachable!("the connection has a transport")
+            };
+            link.stage = Stage::Bulk(self.bulk_threads.adopt(key, transport));
+        }
+    }
+
+    pub(in crate::driver) fn handle_report(&mut self, report: Report) {
+        match report {
+            Report::Socket(id, event) => self.handle_socket_event(id, event),
+            Report::Calls(calls) => self.calls += calls,
+            Report::Panicked(panic) => std::panic::resume_unwind(panic),
+        }
+    }
+
+    fn handle_socket_event(&mut self, id: SocketId, event: SocketEvent) {
+        // The connection may have been closed since, and another one may have got its key.
+        let is_current = |link: &mut Link| matches!(&link.stage, Stage::Bulk(socket) if socket.id == id);
+        if !self.link_mut(id.key).is_some_and(is_current) {
+            return;
+        }
+        let Some(Source::Node(mut link)) = self.sources[id.key].take() else {
+            unreachable!("it was just found")
+        };
+        let result = match event {
+            SocketEvent::Frames(frames, cost) => {
+                for (channel, envelope) in frames {
+                    self.handle_frame(&mut link, channel, envelope);
+                }
+                if let Stage::Bulk(socket) = &link.stage {
+                    socket.delivered(cost);
+                }
+                link.channels.is_used().then_some(()).ok_or(CloseReason::Closed)
+            }
+            SocketEvent::PacketLoss => {
+                let fault = PathFault::PacketLoss;
+                for Session { conn, .. } in link.channels.sessions() {
+                    self.core.handle(self.now, Event::PathFault { conn, fault });
+                }
+                Ok(())
+            }
+            SocketEvent::Closed(reason) => Err(reason),
+        };
+        self.put_back(id.key, link, result);
+    }
+
+    /// Pings the connections with bulk lanes that are silent, and closes those that stay silent (rule BL4).
+    pub(in crate::driver) fn check_silent_lanes(&mut self) {
+        let now = self.now;
+        let with_lanes = self.links.iter().filter(|(target, _)| target.traffic == Traffic::Lanes);
+        for key in Vec::from_iter(with_lanes.map(|(_, key)| *key)) {
+            let Some(action) = self.link_mut(key).and_then(|link| link.silence.as_mut()?.poll(now)) else {
+                continue;
+            };
+            let Some(Source::Node(mut link)) = self.sources[key].take() else {
+                unreachable!("it was just found")
+            };
+            let result = match action {
+                SilenceAction::Ping => {
+                    let ping = control_frame(Message::Ping(Empty));
+                    link.outbox.push_frame(ping.on_channel(ChannelId::CONNECTION));
+                    Ok(())
+                }
+                SilenceAction::Close => Err(CloseReason::Silent),
+            };
+            self.put_back(key, link, result);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! A session with a bulk lane, with a stand-in for the node.
+
+use cairn_proto::frame::ChannelId;
+use cairn_proto::message::{After, Credit, Ticket};
+
+use super::channels::{connect, say, send};
+use super::*;
+
+const TICKET: Ticket = Ticket {
+    device: cairn_proto::ids::DeviceUuid([0; 16]),
+    nonce: [5; 16],
+};
+const PING: Message = Message::Ping(Empty);
+const ORDERED: Message = Message::TestOnly(Empty);
+const READY: Message = Message::LaneReady(Empty);
+const SESSION_ENDED: &str = "disconnected 0 refused=false";
+
+trait Socket: Read + Write {}
+impl<T: Read + Write> Socket for T {}
+
+/// Session 0, which has sent one long write, and has presented its ticket on a bulk connection.
+struct Offered {
+    world: Rig,
+    main: Box<dyn Socket>,
+    bulk: Box<dyn Socket>,
+}
+
+impl Offered {
+    fn start() -> Offered {
+        let world = start();
+        let node = TcpListener::bind("127.0.0.1:0").unwrap();
+        connect(&world, 0, &node);
+        let mut main = tls::accept(&node);
+        world.wait_for_event("connected 0");
+        send(&world, 0, 1, write(15));
+        send(&world, 0, 2, write(16));
+        assert_eq!(
+            next::<3>(&mut main),
+            [write(15), Message::LaneRequest(Empty), write(16)]
+        );
+        say(&mut main, 0, Message::LaneOffer(TICKET));
+        let mut bulk = tls::accept(&node);
+        assert_eq!(next::<2>(&mut bulk), [Message::Bulk(Empty), Message::Accept(TICKET)]);
+        say(&mut bulk, 0, Message::Credit(Credit { bytes: 0 }));
+        let (main, bulk) = (Box::new(main), Box::new(bulk));
+        Offered { world, main, bulk }
+    }
+
+    /// The same after both sides have sent `LaneReady`.
+    fn ready() -> Offered {
+        let mut it = Offered::start();
+        say(&mut it.bulk, 0, READY);
+        assert_eq!(next::<1>(&mut it.bulk), [READY]);
+        it
+    }
+}
+
+/// Returns the next messages on a connection, without the pings of a silent bulk connection.
+fn next<const N: usize>(stream: &mut impl Read) -> [Message; N] {
+    let frames = std::iter::repeat_with(|| receive_any_frame(stream));
+    let mut frames = frames.filter(|it| it.message != PING || it.correlation.0 != 0);
+    [(); N].map(|()| frames.next().unwrap().message)
+}
+
+fn is_closed(stream: &mut impl Read) -> bool {
+    use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+    let result = std::io::copy(stream, &mut std::io::sink());
+    result.is_err_and(|error| matches!(error.kind(), ConnectionReset | UnexpectedEof))
+}
+
+#[test]
+fn long_writes_take_the_bulk_lane_and_only_ordered_requests_wait_for_them() {
+    let mut it = Offered::ready();
+    for (number, message) in (3..).zip([write(256), write(1), PING, ORDERED, write(16)]) {
+        send(&it.world, 0, number, message);
+    }
+    let after = |frames| Message::After(After { frames });
+    assert_eq!(next::<4>(&mut it.main), [write(1), PING, after(1), ORDERED]);
+    assert_eq!(next::<3>(&mut it.bulk), [write(256), after(4), write(16)]);
+}
+
+#[test]
+fn response_on_the_bulk_lane_belongs_to_the_session() {
+    let mut it = Offered::ready();
+    say(&mut it.bulk, 0, Message::Pong(Empty));
+    wait("the response", || !it.world.shared().frames.is_empty());
+    let (conn, envelope) = it.world.shared().frames[0].clone();
+    assert_eq!((conn, envelope.message), (ConnId(0), Message::Pong(Empty)));
+}
+
+#[test]
+fn lane_that_fails_before_it_is_ready_costs_the_session_nothing() {
+    let mut it = Offered::start();
+    say(&mut it.bulk, 0, Message::Close(Empty));
+    assert!(is_closed(&mut it.bulk));
+    send(&it.world, 0, 3, write(256));
+    assert!(receive_frame(&mut it.main).message == write(256));
+    assert_eq!(it.world.count(SESSION_ENDED), 0);
+}
+
+#[test]
+fn loss_of_either_lane_ends_the_session_and_closes_the_other_lane() {
+    for loses_main in [false, true] {
+        let Offered { world, main, bulk } = Offered::ready();
+        let (lost, mut other) = if loses_main { (main, bulk) } else { (bulk, main) };
+        drop(lost);
+        world.wait_for_event(SESSION_ENDED);
+        assert!(is_closed(&mut other));
+        assert_eq!(world.count(SESSION_ENDED), 1);
+    }
+}
+
+#[test]
+fn bulk_connection_that_ignores_a_ping_ends_its_sessions() {
+    let mut it = Offered::ready();
+    assert_eq!(receive_any_frame(&mut it.bulk).message, PING);
+    say(&mut it.bulk, ChannelId::CONNECTION.0, Message::Pong(Empty));
+    send(&it.world, 0, 3, write(16));
+    assert_eq!(next::<1>(&mut it.bulk), [write(16)]);
+    assert!(it.world.shared().frames.is_empty(), "the core must not see the pong");
+    it.world.wait_for_event(SESSION_ENDED);
+    assert!(is_closed(&mut it.main));
+}

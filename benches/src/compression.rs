@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::{self, Target};
-use cairn_testkit::scrape;
 use cairn_testkit::wait::wait_until;
 
 use crate::store::stats::Spread;
-use crate::targets::{Medium, build_cairn, check_room, run_cairn, stop_flushing};
+use crate::targets::{Medium, build_cairn, check_room, run_cairn, stop_flushing, sum_of_nodes};
 
 /// The share of its rate that a guest should keep, in all cases.
 const AIM: f64 = 0.8;
@@ -147,23 +146,12 @@ fn iops_beside_pass(dev: &Dev, load: &str, size: u64) -> anyhow::Result<Vec<f64>
 }
 
 /// Returns the raw bytes that all nodes have compressed since they started.
-fn compressed_bytes(dev: &Dev) -> anyhow::Result<f64> {
-    let of_node = |node: String| {
-        let metrics = dev.metrics(&node).with_context(|| format!("{node} shows no metrics"))?;
-        Ok(scrape::sum(
-            &metrics,
-            "cairn_node_compression_bytes_total",
-            "outcome=\"compressed\"",
-        ))
-    };
-    dev.pids()
-        .into_keys()
-        .filter(|part| part.starts_with("node"))
-        .map(of_node)
-        .sum()
+pub(crate) fn compressed_bytes(dev: &Dev) -> anyhow::Result<f64> {
+    sum_of_nodes(dev, "cairn_node_compression_bytes_total", "outcome=\"compressed\"")
 }
 
-fn fill(dev: &Dev, volume: &str, size: u64) -> anyhow::Result<()> {
+/// Writes the first `size` bytes of `volume` with data that compresses to half.
+pub(crate) fn fill(dev: &Dev, volume: &str, size: u64) -> anyhow::Result<()> {
     run_fio(
         dev,
         volume,

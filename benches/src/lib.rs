@@ -10,6 +10,7 @@
 //! - [`counts`] counts what real processes do for a request, and [`ratchet`] keeps such counts from rising.
 //! - [`scale`] measures the cost of an idle cluster, and the cost per I/O as the cluster's workload grows.
 //! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
+//! - [`neighbours`] measures how volumes share one device, and [`quiet_guest`] how they share a real cluster.
 //! - [`store`] compares the store of one device with the raw device.
 //! - [`path`] measures all computation for an I/O, in one process and without real I/O.
 //! - [`model`] runs the client, the hosts and the stores in virtual time, over models of devices and of a network.
@@ -41,7 +42,7 @@ mod namespace;
 pub mod neighbours;
 pub mod nvme;
 pub mod path;
-mod quiet_guest;
+pub mod quiet_guest;
 pub mod ratchet;
 pub mod rebuild;
 mod rebuilding;

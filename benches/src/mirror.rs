@@ -2,7 +2,7 @@
 //! rounds on a guest.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -112,15 +112,8 @@ impl Sites<'_> {
         let cluster = DevOptions::new(options.cairn.clone().map_or_else(build_cairn, Ok)?)
             .volumes(&["local:1M"])
             .device_size(&device.to_string());
-        // Real sites share no CPUs. Processes and threads inherit this thread's affinity, so the link runs on the
-        // follower's CPUs, and the guest on the primary's.
-        let [primary_cpus, follower_cpus] = split_cpus()?;
-        sched_setaffinity(None, &primary_cpus)?;
-        let a = start_site(cluster.clone(), &dir)?;
-        sched_setaffinity(None, &follower_cpus)?;
-        let b = start_site(cluster, &dir)?;
-        let link = PeerLink::pair(&a, &b);
-        sched_setaffinity(None, &primary_cpus)?;
+        let start = || -> anyhow::Result<Dev> { Ok(Dev::start(cluster.clone(), DevDir::new(&dir)?)?) };
+        let (a, b, link) = start_sites(start, start)?;
         let sites = Sites { options, a, b, link };
         command(&sites.a, &format!("volume create db {}", options.size.0))?;
         sites.fill()?;
@@ -216,6 +209,25 @@ impl Sites<'_> {
     }
 }
 
+/// Starts two clusters, and pairs them under the names `a` and `b`. Real sites share no CPUs, so each gets half of
+/// those of this thread. Afterwards this thread, and with it any guest that it starts, has those of `a`.
+pub(crate) fn start_sites(
+    start_a: impl FnOnce() -> anyhow::Result<Dev>,
+    start_b: impl FnOnce() -> anyhow::Result<Dev>,
+) -> anyhow::Result<(Dev, Dev, PeerLink)> {
+    // Processes and threads inherit this thread's affinity, so the link runs on the CPUs of `b`.
+    let [cpus_of_a, cpus_of_b] = split_cpus()?;
+    sched_setaffinity(None, &cpus_of_a)?;
+    let a = start_a()?;
+    lower_mover_priority(&a)?;
+    sched_setaffinity(None, &cpus_of_b)?;
+    let b = start_b()?;
+    lower_mover_priority(&b)?;
+    let link = PeerLink::pair(&a, &b);
+    sched_setaffinity(None, &cpus_of_a)?;
+    Ok((a, b, link))
+}
+
 /// Divides the CPUs of this thread into two halves. A single CPU is in both.
 fn split_cpus() -> anyhow::Result<[CpuSet; 2]> {
     let allowed = sched_getaffinity(None)?;
@@ -228,9 +240,8 @@ fn split_cpus() -> anyhow::Result<[CpuSet; 2]> {
     }))
 }
 
-/// Starts a cluster whose mover has the CPU priority that the package gives it.
-fn start_site(options: DevOptions, dir: &Path) -> anyhow::Result<Dev> {
-    let site = Dev::start(options, DevDir::new(dir)?)?;
+/// Gives the cluster's mover the CPU priority that the package gives it.
+fn lower_mover_priority(site: &Dev) -> anyhow::Result<()> {
     // Linux keeps a priority for each thread.
     for thread in std::fs::read_dir(format!("/proc/{}/task", site.pid("mover")))? {
         let id = Pid::from_raw(thread?.file_name().to_string_lossy().parse()?);
@@ -240,11 +251,11 @@ fn start_site(options: DevOptions, dir: &Path) -> anyhow::Result<Dev> {
             result => result?,
         }
     }
-    Ok(site)
+    Ok(())
 }
 
 /// Runs a command, and returns its duration in seconds.
-fn command(dev: &Dev, line: &str) -> anyhow::Result<f64> {
+pub(crate) fn command(dev: &Dev, line: &str) -> anyhow::Result<f64> {
     let began = Instant::now();
     run_cairn(dev, &Vec::from_iter(line.split(' '))).with_context(|| format!("cairn {line}"))?;
     Ok(began.elapsed().as_secs_f64())

@@ -22,12 +22,12 @@ use cairn_storage_node::host::{ConnId, DeviceHost, HostAction, HostConfig, HostE
 use cairn_storage_node::store::StoreLimits;
 use cairn_testkit::rng::Rng;
 
+use crate::quiet_guest::{self, ExportOptions};
 use crate::store::cases::prepare;
 use crate::store::content::Content;
 use crate::store::disk::Disk;
 use crate::store::driven::{Driven, format_params, now, range, version};
 use crate::store::stats::{Latencies, Spread};
-use crate::targets::Medium;
 
 const KEY: ClusterKey = ClusterKey([3; 32]);
 /// Number of volumes that are copied. The guest has one more.
@@ -42,16 +42,18 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SHARE_MIN: f64 = 75.0;
 
 /// The aim for what a guest at queue depth 1 keeps of its rate, in percent.
-pub(crate) const QUIET_AIM: f64 = 50.0;
+const QUIET_AIM: f64 = 50.0;
 
 /// What to measure.
 #[derive(clap::Args, Debug)]
 pub struct NeighboursOptions {
-    /// Seconds per case.
+    /// Seconds per case; 1 by default with --export.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(default_value_if("export", "true", Some("1")))]
     pub runtime: u64,
-    /// How often each case is measured. The table has the medians.
+    /// How often each case is measured; 7 by default with --export. The table has the medians.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(default_value_if("export", "true", Some("7")))]
     pub rounds: u16,
     /// Where the files lie; the device under it is what is measured.
     #[arg(long)]
@@ -59,15 +61,13 @@ pub struct NeighboursOptions {
     /// Only the guests at queue depth 1.
     #[arg(long, conflicts_with = "export")]
     pub quiet_only: bool,
-    /// Instead of one device, measure a real cluster with TLS: a quiet and a loud volume on one thread of an export.
+    /// Instead of one device, measure a real cluster with TLS: a quiet guest beside a loud one, or beside background
+    /// work. With fewer than 3 rounds, a missed bound is no error.
     #[arg(long)]
     pub export: bool,
-    /// What the cluster's files lie on.
-    #[arg(long, value_enum, default_value = "disk", requires = "export")]
-    pub medium: Medium,
-    /// The cluster's `cairn` program; built in the profile of this one when not given.
-    #[arg(long, requires = "export")]
-    pub cairn: Option<PathBuf>,
+    /// The options that need `--export`.
+    #[command(flatten)]
+    pub cluster: ExportOptions,
 }
 
 /// The workload that one volume's sender keeps in flight.
@@ -107,11 +107,14 @@ const ALONE: (&str, &[Load]) = ("nobody", &[]);
 /// Prints a table.
 ///
 /// # Errors
-/// A busy guest gets less than its share beside copies, or the device fails.
+/// A busy guest gets less than its share beside copies, a row of `--export` misses a bound, or the device fails.
 pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
-    let dir = options.dir.clone().unwrap_or_else(|| options.medium.default_dir());
+    let dir = options
+        .dir
+        .clone()
+        .unwrap_or_else(|| options.cluster.medium.default_dir());
     if options.export {
-        return crate::quiet_guest::run(options, &dir);
+        return quiet_guest::run(options, &dir);
     }
     let made = std::fs::create_dir_all(&dir).and_then(|()| tempfile::tempdir_in(&dir));
     let dir = made.map_err(|error| anyhow!("{}: {error}", dir.display()))?;

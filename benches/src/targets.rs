@@ -508,6 +508,18 @@ pub fn run_cairn(cluster: &Dev, args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the sum, over all nodes, of the series of `metric` whose labels contain `label`.
+pub(crate) fn sum_of_nodes(cluster: &Dev, metric: &str, label: &str) -> anyhow::Result<f64> {
+    let mut sum = 0.0;
+    for node in cluster.pids().into_keys().filter(|part| part.starts_with("node")) {
+        let metrics = cluster
+            .metrics(&node)
+            .with_context(|| format!("{node} shows no metrics"))?;
+        sum += scrape::sum(&metrics, metric, label);
+    }
+    Ok(sum)
+}
+
 /// The processes of a cluster, by role.
 pub fn roles_of(cluster: &Dev) -> Vec<Role> {
     let role = |part: &str| match part.split('-').next() {

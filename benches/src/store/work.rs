@@ -89,6 +89,20 @@ pub struct Figures {
 /// # Errors
 /// An operation failed: no figure is taken from such a run.
 pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> anyhow::Result<Figures> {
+    run_while(target, load, seed, |_, _| true)
+}
+
+/// Runs a load, and calls `continues` with the end and the latency of each operation. Once that has returned false, no
+/// further operation begins.
+///
+/// # Errors
+/// An operation failed.
+pub fn run_while(
+    target: &mut dyn Target,
+    load: &Load,
+    seed: u64,
+    mut continues: impl FnMut(Instant, Duration) -> bool,
+) -> anyhow::Result<Figures> {
     let mut source = Source::new(load, seed);
     let mut begun: Vec<Option<(Instant, u64)>> = vec![None; load.depth];
     let mut latencies = Latencies::default();
@@ -98,8 +112,10 @@ pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> anyhow::Result<Fi
     let mut idle: Vec<usize> = (0..load.depth).rev().collect();
     let mut done = Vec::with_capacity(load.depth);
     let mut now = start;
+    let mut is_running = true;
     loop {
-        while !idle.is_empty()
+        while is_running
+            && !idle.is_empty()
             && let Some(work) = source.next(now - start)
         {
             let id = idle.pop().expect("one is idle");
@@ -114,6 +130,7 @@ pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> anyhow::Result<Fi
         for id in done.drain(..) {
             let (since, _) = begun[id].take().expect("it was begun");
             latencies.add(now - since);
+            is_running &= continues(now, now - since);
             idle.push(id);
         }
     }

@@ -69,7 +69,11 @@ async fn authenticate(socket: TcpStream, from: IpAddr, identity: Identity) -> io
         .check(tls::peer_certificate(stream.get_ref().1))
         .map_err(io::Error::other)?;
     stream.get_mut().0.reader_mut().set_limit(u64::MAX);
-    let first = receive(&mut stream).await?;
+    let mut first = receive(&mut stream).await?;
+    // A mover serves a bulk connection like any other, because all of its threads have a low CPU weight.
+    if matches!(first.message, Message::Bulk(_)) {
+        first = receive(&mut stream).await?;
+    }
     let Message::Hello(theirs) = first.message else {
         return Err(io::Error::other("the first message is not a hello"));
     };
@@ -96,7 +100,7 @@ async fn serve(connection: Connection, identity: Identity, origins: OriginTable)
     let (input, output) = tokio::io::split(connection.stream);
     let output = &tokio::sync::Mutex::new(output);
     let requests = stream::try_unfold(input, |mut input| async move {
-        let request = timeout(ORIGIN_IDLE_BOUND, receive(&mut input)).await??;
+        let request = timeout(ORIGIN_IDLE_BOUND, receive_request(&mut input)).await??;
         io::Result::Ok(Some((request, input)))
     });
     let serve_one = |request| {
@@ -127,6 +131,17 @@ async fn respond(identity: &Identity, peer: &Peer, origins: &OriginTable, reques
         request.correlation,
         request::respond(origin, &request).await,
     ))
+}
+
+/// Returns the next frame other than `LaneRequest`. Without an offer of a bulk lane, a client expects long responses on
+/// its main lane.
+async fn receive_request(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Envelope> {
+    loop {
+        let envelope = receive(input).await?;
+        if !matches!(envelope.message, Message::LaneRequest(_)) {
+            return Ok(envelope);
+        }
+    }
 }
 
 async fn receive(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Envelope> {

@@ -133,7 +133,8 @@ fn busy_sessions_move_to_dedicated_connections_and_back_without_reconnecting() {
     let line = dev.kill("node-1");
     dev.restart("node-1", &line);
     load_until_dedicated(&dev, &mut all, SMALL_REQUESTS, 2);
-    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == SHARED + 2));
+    // The new sessions have had no long request, so they have no bulk lanes.
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 1 + 2));
 }
 
 #[test]

@@ -78,8 +78,8 @@ impl Quantity {
             ZeroedBytes => Some([0.2, 0.1, 0.1, 0.1, 4.5, 0.3]),
             Checksums => Some([4.1, 1.1, 1.1, 1.1, 6.2, 4.2]),
             Allocations => Some([230.0, 35.0, 20.0, 13.0, 75.0, 18.0]),
-            SystemCalls => Some([75.0, 30.0, 9.0, 0.7, 22.0, 1.1]),
-            Sleeps => Some([15.0, 6.0, 4.4, 0.2, 11.0, 0.4]),
+            SystemCalls => Some([91.0, 30.0, 9.0, 0.7, 22.0, 1.1]),
+            Sleeps => Some([20.0, 6.0, 4.4, 0.2, 11.0, 0.4]),
             PageFaults | Segments | DeviceOperations | DiskBytes => None,
         }
     }

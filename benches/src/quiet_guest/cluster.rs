@@ -15,7 +15,7 @@ const DEVICES: u8 = 2;
 /// The devices of a [`LoudCluster`] are small, because they are written once before the first round.
 const LOUD_DEVICE_SIZE: ByteSize = ByteSize(384 << 20);
 
-/// What all clusters of one build have in common.
+/// The settings that all clusters of one build share.
 #[derive(Clone, Copy)]
 pub(super) struct Recipe<'a> {
     pub(super) cairn: &'a Path,

@@ -46,7 +46,7 @@ pub struct ExportOptions {
     /// Bytes that a rebuild copies or a pass compresses. A mirror's round copies a quarter of them.
     #[arg(long, default_value = "1G", requires = "export")]
     pub size: ByteSize,
-    /// What the cluster's files lie on.
+    /// The medium that holds the cluster's files.
     #[arg(long, value_enum, default_value = "disk", requires = "export")]
     pub medium: Medium,
     /// The cluster's `cairn` program; built in the profile of this one when not given.

@@ -8,7 +8,7 @@ use cairn_testkit::wait::busy_wait_for;
 
 use super::background::Rig;
 
-/// How long it may take until a job begins.
+/// Timeout for the start of a job.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The share of a job from which it counts as running. The counter of a mirror also has the bytes of its requests.
 const BEGUN_SHARE: f64 = 0.01;

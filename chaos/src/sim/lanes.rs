@@ -21,13 +21,13 @@ use super::process::Process;
 
 /// The shortest long stall.
 const LONG_STALL_MIN: Duration = Duration::from_secs(1);
-/// The longest one. After this time a real client ends the session (rule BL4).
+/// The longest long stall. After this time a real client ends the session (rule BL4).
 const LONG_STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Counts of what the lanes have reordered and held back, by their names in the report.
 type Counts = BTreeMap<&'static str, u64>;
 
-/// Which frames take a bulk lane, and how long they need there.
+/// The thresholds from which frames take a bulk lane, and the delays on that lane.
 #[derive(Clone, Copy, Debug)]
 pub struct LaneOptions {
     /// A frame with at least this many blocks of data is long.
@@ -81,7 +81,7 @@ impl Options {
     }
 }
 
-/// What all bulk lanes of a simulation have in common.
+/// The settings, random stream and counters that all bulk lanes of a simulation share.
 pub(super) struct BulkLanes {
     options: LaneOptions,
     planted: Planted,

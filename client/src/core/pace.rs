@@ -30,8 +30,8 @@ pub struct PaceLimits {
     pub rate_max: u64,
     /// Maximum tolerated increase in guest latency due to repair copies, in percent.
     pub slowdown_percent: u64,
-    /// The same for quiet guests. Each wait for a CPU adds much to their short latency, so the lower figure would leave
-    /// a rebuild a tenth of its rate.
+    /// Maximum tolerated increase in the latency of quiet guests, in percent. Each wait for a CPU adds much to their
+    /// short latency, so `slowdown_percent` would leave a rebuild a tenth of its rate.
     pub quiet_slowdown_percent: u64,
     /// Average number of operations in flight below which guests count as quiet.
     pub quiet_ops_max: u32,

@@ -19,7 +19,7 @@ use crate::core::limits::CoreLimits;
 /// The key of a connection in the driver's table, and a channel on it.
 pub(super) type Route = (usize, ChannelId);
 
-/// How far the bulk lane of a session has come.
+/// The state of a session's bulk lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// `LaneRequest` was sent.
@@ -39,7 +39,7 @@ struct SessionLanes {
     sender: LaneSender,
 }
 
-/// How one frame of the core is to be sent.
+/// The route of one frame of the core, and the frame that must precede it.
 pub(super) struct Dispatch {
     pub(super) route: Route,
     /// A frame to send before it on the same route.
@@ -192,7 +192,7 @@ impl Driver {
     }
 }
 
-/// What a silent connection with bulk lanes needs.
+/// The action that is due on a silent connection with bulk lanes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SilenceAction {
     Ping,

@@ -71,7 +71,7 @@ impl Stage {
     }
 }
 
-/// What the channels of a connection carry.
+/// The kind of traffic on a connection's channels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Traffic {
     /// Sessions whose long frames take a bulk lane.

@@ -16,7 +16,7 @@ use super::mailbox::{RelayMessage, ReturnPath};
 use super::serve::DeviceLoop;
 use crate::host::{ConnId, HostEvent};
 
-/// How far the bulk lane of a session has come. `channel` is the id of that lane.
+/// The state of a session's bulk lane. `channel` is the id of that lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// The client has a ticket with this nonce.

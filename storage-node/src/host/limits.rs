@@ -268,7 +268,7 @@ pub const COMPRESSION_TIGHT_PART: u64 = 4;
 /// Minimum pause between two steps of compression, in which the thread serves requests.
 pub const COMPRESSION_PAUSE_MIN: Duration = Duration::from_micros(100);
 /// Scheduling cost of the queued repair requests, about their number of blocks, from which no further block is fetched.
-/// It bounds the memory of fetched data that waits for the store.
+/// This limit bounds the memory of fetched data that waits for the store.
 pub const FETCH_BACKLOG_COST_MAX: u64 = 16 << 10;
 /// Beside an active guest, routine compression takes at most one part in this many of the time, however low the load.
 pub const COMPRESSION_ACTIVE_PART: u64 = 6;
@@ -302,7 +302,7 @@ pub const TRIAL_CYCLES: u32 = 3;
 pub const TRIAL_GAP_CYCLES: (u64, u64) = (8, 128);
 /// Time of quiet guests' requests beside background work, in percent of their usual time, above which the work yields.
 pub const SLOWDOWN_BEGIN_PERCENT: u64 = 200;
-/// The same figure for work that yields already. It is lower, so that noise does not end the yielding.
+/// Slowdown in percent below which work stops yielding. This threshold is the lower one, so that noise does not end it.
 pub const SLOWDOWN_END_PERCENT: u64 = 150;
 /// Rise of the mean service time that never counts as harm, because it is small beside a round trip.
 pub const SLOWDOWN_TIME_MIN: Duration = Duration::from_micros(50);

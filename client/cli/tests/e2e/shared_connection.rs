@@ -1,5 +1,5 @@
 //! An export has one connection to a node for short frames and one for long frames, however many devices the node has.
-//! It has a further one to each device that it keeps busy with small requests.
+//! The export also has a dedicated connection to each device that it keeps busy with small requests.
 
 use std::fs::{self, File};
 use std::path::PathBuf;

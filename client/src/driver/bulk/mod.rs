@@ -51,7 +51,7 @@ enum Order {
     Close(SocketId),
 }
 
-/// What waits between the two threads of one socket.
+/// The amounts of data queued between the driver thread and the bulk thread of one socket.
 #[derive(Default)]
 struct Backlog {
     /// Bytes that the bulk thread has not sent or encrypted yet.

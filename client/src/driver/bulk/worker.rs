@@ -76,7 +76,7 @@ struct Worker {
     output: Output,
 }
 
-/// Where the results of serving a socket go.
+/// The report queue and the counters to which a bulk thread writes.
 struct Output {
     reports: Arc<Reports>,
     calls: SyscallCounts,

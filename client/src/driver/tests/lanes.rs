@@ -46,7 +46,7 @@ impl Offered {
         Offered { world, main, bulk }
     }
 
-    /// The same after both sides have sent `LaneReady`.
+    /// Returns the session after both sides have sent `LaneReady`.
     fn ready() -> Offered {
         let mut it = Offered::start();
         say(&mut it.bulk, 0, READY);

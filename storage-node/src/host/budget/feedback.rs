@@ -22,7 +22,7 @@ use crate::host::limits::{
 /// Decides when the work that can yield must pause.
 #[derive(Debug)]
 pub(in crate::host) struct Feedback {
-    /// What must be added to a `Time` to get the clock that devices share, modulo 2⁶⁴.
+    /// Offset from a `Time` to the clock that devices share, modulo 2⁶⁴.
     clock_offset_nanos: u64,
     cycle_end: Time,
     /// Number of quiet guests' requests completed in the current cycle.

@@ -71,8 +71,6 @@ pub const FRAME_READ_AHEAD_BYTES: usize = 128 << 10;
 const _: () = assert!(FRAME_READ_AHEAD_BYTES >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
 /// Maximum number of bulk threads of one driver thread: one for each of three replicas, and one for a further node.
 pub const BULK_THREADS_MAX: usize = 4;
-/// Time after a failed start of a bulk or network thread until the next attempt.
-pub const THREAD_START_RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// Cost of the frames that wait for the driver thread, from which another thread stops reading their connection.
 pub const UNDELIVERED_BYTES_MAX: u64 = 8 * FRAME_DATA_BYTES_MAX as u64;
 /// Maximum number of jobs that the bulk threads of one driver thread have. The driver thread runs further jobs itself.

@@ -5,7 +5,7 @@
 //! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends on several sockets with one system call
 //! - [`tls`]: encryption between a TCP socket and its frames
 //! - [`clock`]; [`busy_poll`]: how long to poll for work before sleeping; [`worker_pool`]: threads that work for an
-//!   I/O thread; [`bulk`]: threads with a low CPU weight
+//!   I/O thread; [`bulk`]: threads with a low CPU weight; [`thread_starter`]: retries of a thread's start
 //! - [`network_threads`]: when other threads serve an I/O thread's sockets; [`spare_buffers`]: reuse of the buffers
 //!   that pass between them
 //! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
@@ -30,5 +30,6 @@ pub mod network_threads;
 pub mod outbox;
 pub mod spare_buffers;
 pub mod tcp;
+pub mod thread_starter;
 pub mod tls;
 pub mod worker_pool;

@@ -10,6 +10,8 @@ pub const BULK_NICE: i32 = 5;
 /// Time slice of a bulk thread. It only has to exceed the kernel's default, which is at most 3 ms.
 pub const BULK_TIME_SLICE: Duration = Duration::from_millis(4);
 
+/// Time after a failed start of a bulk or network thread until the next attempt.
+pub const THREAD_START_RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum number of network threads of one I/O thread: one for each of three replicas.
 pub const NETWORK_THREADS_MAX: usize = 3;
 /// Minimum number of cores that a process with network threads leaves to guests and other processes.

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cairn_proto::message::{Envelope, Message};
+use cairn_proto::time::Time;
 use cairn_trust::Identity;
 use cairn_wire::network_threads::QueueDepth;
+use cairn_wire::thread_starter::ThreadStarter;
 
 use super::limits::{DriverLimits, LOANS_MAX};
 use super::network::{LoanEvent, estimated_bytes};
@@ -21,7 +23,7 @@ pub(super) struct NetworkThreads {
     devices: Arc<DeviceRegistry>,
     /// The number of threads that the device may use, as of the last sweep.
     threads_max: usize,
-    has_failed_to_start: bool,
+    starter: ThreadStarter,
     /// The depth of the queue of each connection that the device's own thread serves, or has lent.
     depths: BTreeMap<ConnId, QueueDepth>,
     /// The connections that are to be lent as soon as their current receive has completed.
@@ -34,23 +36,20 @@ impl NetworkThreads {
             relays: RelayThreads::new(RelayKind::Network, identity, limits),
             devices,
             threads_max: 0,
-            has_failed_to_start: false,
+            starter: ThreadStarter::default(),
             depths: BTreeMap::new(),
             due: Vec::new(),
         }
     }
 
-    /// Starts a thread for each of `connections`, up to the limit. After a failure no further thread is started.
-    fn start_for(&mut self, connections: usize) {
-        if !self.has_failed_to_start
-            && let Err(error) = self
-                .relays
+    /// Starts a thread for each of `connections`, up to the limit. After a failure it pauses before it tries again.
+    fn start_for(&mut self, now: Time, connections: usize) {
+        let problem = "can't start a network thread, so deep queues are slower";
+        let start = || {
+            self.relays
                 .start_up_to(&self.devices, connections.min(self.threads_max))
-        {
-            self.has_failed_to_start = true;
-            let advice = "raise `ulimit -u`, or the cgroup's `pids.max`";
-            tracing::warn!(%error, "can't start a network thread, so deep queues are slower: {advice}");
-        }
+        };
+        self.starter.attempt(now, problem, start);
     }
 }
 
@@ -94,7 +93,7 @@ impl DeviceLoop {
         let lent = network.lent_connections();
         threads.due.truncate(LOANS_MAX - lent);
         if !threads.due.is_empty() {
-            threads.start_for(lent + threads.due.len());
+            threads.start_for(self.now, lent + threads.due.len());
         }
         self.metrics.network_thread_connections.set(lent as f64);
     }

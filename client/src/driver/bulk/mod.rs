@@ -15,8 +15,9 @@ use cairn_proto::time::Time;
 use cairn_wire::bulk::BulkQueue;
 use cairn_wire::outbox::Outbox;
 use cairn_wire::spare_buffers::SpareBuffers;
+use cairn_wire::thread_starter::ThreadStarter;
 
-use super::limits::{BULK_THREADS_MAX, THREAD_START_RETRY_PAUSE, UNDELIVERED_BYTES_MAX};
+use super::limits::{BULK_THREADS_MAX, UNDELIVERED_BYTES_MAX};
 use super::mailbox::Mailbox;
 use super::socket::SyscallCounts;
 use super::transport::{CloseReason, Transport};
@@ -199,8 +200,7 @@ pub(super) struct WorkerThreads {
     kind: ThreadKind,
     threads: Vec<Arc<Orders>>,
     threads_max: usize,
-    /// Earliest time of the next start of a thread, if the last one has failed.
-    retry_at: Option<Time>,
+    starter: ThreadStarter,
     reports: Arc<Reports>,
     sockets_adopted: usize,
 }
@@ -218,7 +218,7 @@ impl WorkerThreads {
             kind,
             threads: Vec::new(),
             threads_max,
-            retry_at: None,
+            starter: ThreadStarter::default(),
             reports: Arc::new(Reports {
                 queue: BulkQueue::default(),
                 is_woken: AtomicBool::new(false),
@@ -229,27 +229,17 @@ impl WorkerThreads {
     }
 
     /// Starts a further thread if all have sockets or are behind, and returns whether there is one to adopt a socket.
-    /// After a failure no thread is started for [`THREAD_START_RETRY_PAUSE`].
+    /// After a failure it pauses before it tries again.
     pub(super) fn prepare(&mut self, now: Time) -> bool {
-        let may_start = self.threads.len() < self.threads_max && self.retry_at.is_none_or(|at| at <= now);
-        if may_start && self.threads.iter().all(|it| sockets_of(it) > 0 || it.is_behind()) {
-            match worker::start(self.kind, self.reports.clone()) {
-                Ok(thread) => {
-                    self.retry_at = None;
-                    self.threads.push(Arc::new(thread));
-                }
-                Err(error) => {
-                    let is_first = self.retry_at.replace(now + THREAD_START_RETRY_PAUSE).is_none();
-                    let advice = "raise `ulimit -u`, `ulimit -n` or the cgroup's `pids.max`";
-                    let problem = match self.kind {
-                        ThreadKind::Bulk => "can't start a bulk thread, so long requests are slower",
-                        ThreadKind::Network => "can't start a network thread, so deep queues are slower",
-                    };
-                    if is_first {
-                        tracing::warn!(%error, "{problem}: {advice}");
-                    }
-                }
-            }
+        let is_wanted = self.threads.iter().all(|it| sockets_of(it) > 0 || it.is_behind());
+        if is_wanted && self.threads.len() < self.threads_max {
+            let problem = match self.kind {
+                ThreadKind::Bulk => "can't start a bulk thread, so long requests are slower",
+                ThreadKind::Network => "can't start a network thread, so deep queues are slower",
+            };
+            let start = || worker::start(self.kind, self.reports.clone());
+            self.threads
+                .extend(self.starter.attempt(now, problem, start).map(Arc::new));
         }
         !self.threads.is_empty()
     }
@@ -301,6 +291,7 @@ fn sockets_of(thread: &Arc<Orders>) -> usize {
 #[cfg(test)]
 mod tests {
     use cairn_testkit::seccomp::{Denial, deny_on_this_thread};
+    use cairn_wire::limits::THREAD_START_RETRY_PAUSE;
     use cairn_wire::tls::Encryption;
 
     use super::*;

@@ -54,6 +54,8 @@ pub(in crate::driver) struct RelayThreads {
     /// The last one has received the most recent connection.
     running: Vec<StartedRelay>,
     /// Set by a relay that could not create its I/O engine. A further one would fail too, and lose its connection.
+    /// [`start_up_to`](Self::start_up_to) reports and clears it, because a network thread gets no connection before
+    /// it has its engine.
     lacks_engines: Arc<AtomicBool>,
 }
 
@@ -92,13 +94,16 @@ impl RelayThreads {
         Ok(self.running.last().expect("there is at least one").mailbox.clone())
     }
 
-    /// Starts relays until `wanted` run, unless one has found no I/O engine. Also replaces those that have panicked.
+    /// Starts relays until `wanted` run. Also replaces those that have panicked.
     ///
     /// # Errors
-    /// A thread can't be started.
+    /// A thread can't be started, or one that an earlier call has started has found no I/O engine.
     pub(in crate::driver) fn start_up_to(&mut self, devices: &Arc<DeviceRegistry>, wanted: usize) -> io::Result<()> {
         self.running.retain(|relay| !relay.mailbox.is_closed());
-        while self.running.len() < wanted && !self.lacks_engines.load(Ordering::Relaxed) {
+        if self.lacks_engines.swap(false, Ordering::Relaxed) {
+            return Err(io::Error::other("the last thread could not create its I/O engine"));
+        }
+        while self.running.len() < wanted {
             let relay = self.start(devices.clone())?;
             self.running.push(relay);
         }

@@ -13,7 +13,6 @@ use cairn_proto::lane::{Lane, LaneReceiver, LaneSender};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, Message, Write, WriteData};
 use cairn_proto::planted::Planted;
-use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_testkit::rng::Rng;
 
@@ -89,8 +88,6 @@ pub(super) struct BulkLanes {
     rng: Rng,
     /// The nodes whose bulk lanes have an extra delay in both directions, each with that delay.
     pub(super) slow: Vec<(Process, Duration)>,
-    /// The time at which the last stalled frame arrives.
-    pub(super) stalled_until: Time,
     pub(super) counts: Counts,
 }
 
@@ -101,7 +98,6 @@ impl BulkLanes {
             planted,
             rng,
             slow: Vec::new(),
-            stalled_until: Time::ZERO,
             counts: Counts::new(),
         }
     }
@@ -124,7 +120,7 @@ impl BulkLanes {
     }
 
     /// Draws the delay of a frame on a bulk lane to or from `node`. `usual` is the typical latency of a main lane.
-    pub(super) fn delay(&mut self, now: Time, usual: Duration, node: Process) -> Duration {
+    pub(super) fn delay(&mut self, usual: Duration, node: Process) -> Duration {
         let mut delay = self.rng.spread(usual * self.options.delay_percent / 100);
         if self.rng.permille(self.options.stall_permille) {
             delay += if self.rng.permille(self.options.long_stall_permille) {
@@ -133,7 +129,6 @@ impl BulkLanes {
             } else {
                 self.rng.span(Duration::ZERO, self.options.stall_max)
             };
-            self.stalled_until = self.stalled_until.max(now + delay);
         }
         let slow = self.slow.iter().find(|(process, _)| *process == node);
         delay + slow.map_or(Duration::ZERO, |(_, extra)| *extra)

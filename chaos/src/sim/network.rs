@@ -670,7 +670,7 @@ impl<M: Clone> Network<M> {
             Lane::Main => self.delay(from, to),
             Lane::Bulk => {
                 let bulk_lanes = self.bulk_lanes.as_mut().expect("the seed has bulk lanes");
-                let own = bulk_lanes.delay(now, self.options.delay, ends[Side::Callee as usize]);
+                let own = bulk_lanes.delay(self.options.delay, ends[Side::Callee as usize]);
                 own + self.extra_delay(from, to)
             }
         };

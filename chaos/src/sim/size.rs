@@ -100,50 +100,6 @@ impl Options {
     }
 }
 
-/// Counts the frames and the disk reads that precede a response.
-///
-/// Promise 6 bounds the work for which a guest waits. The comparison of replicas runs beside that work, so it also runs
-/// while a bulk lane stalls a frame. The guest may then be waiting for the lane, so this time is left out.
-struct WorkMeter {
-    /// The number of frames, followed by the number of reads of each disk.
-    counted: Vec<u64>,
-    /// The simulation's totals at the last update, in the same order.
-    totals: Vec<u64>,
-}
-
-impl WorkMeter {
-    fn start(world: &World) -> WorkMeter {
-        let totals = Vec::from_iter(WorkMeter::totals_of(world));
-        WorkMeter {
-            counted: vec![0; totals.len()],
-            totals,
-        }
-    }
-
-    fn totals_of(world: &World) -> impl Iterator<Item = u64> {
-        std::iter::once(world.net.counts.frames).chain(world.disks.iter().map(|disk| disk.reads))
-    }
-
-    /// Counts the work since the last call. Call it after each step of the simulation.
-    fn update(&mut self, world: &World) {
-        let lanes = world.net.bulk_lanes.as_ref();
-        let is_stalled = lanes.is_some_and(|lanes| world.now() < lanes.stalled_until);
-        for (at, total) in WorkMeter::totals_of(world).enumerate() {
-            let added = total - std::mem::replace(&mut self.totals[at], total);
-            self.counted[at] += if is_stalled { 0 } else { added };
-        }
-    }
-
-    fn frames(&self) -> u64 {
-        self.counted[0]
-    }
-
-    /// Returns the reads of the disk that had the most.
-    fn reads(&self) -> u64 {
-        self.counted[1..].iter().copied().max().unwrap_or_default()
-    }
-}
-
 impl World {
     /// Runs the rounds of writes and single faults, in place of the usual load.
     pub(super) fn load_at_size(&mut self) -> Result<(), Violation> {
@@ -225,7 +181,8 @@ impl World {
     /// bounded number of frames and disk reads.
     fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Violation> {
         let before = self.net.counts;
-        let mut meter = WorkMeter::start(self);
+        let reads = self.disks.iter().map(|disk| disk.reads);
+        let reads: Vec<u64> = reads.collect();
         if fault == Fault::AllSlow {
             self.disks.iter_mut().for_each(|disk| disk.slow(true));
         }
@@ -238,22 +195,16 @@ impl World {
         self.collect_network();
         if fault == Fault::OneLate {
             self.disks[usize::from(node)].stuck(true);
-            let end = self.now() + Duration::from_secs(2);
-            self.run_until(Duration::from_secs(2), |world| {
-                meter.update(world);
-                false
-            })?;
-            self.schedule.advance_to(end);
+            self.pass(Duration::from_secs(2))?;
             let tokens = self.disks[usize::from(node)].stuck(false);
             self.unstick(node, tokens);
         }
-        self.reach_in_time("all operations end", |world| {
-            meter.update(world);
-            world.is_finished(session)
-        })?;
-        let (frames, reads) = (meter.frames(), meter.reads());
+        self.finish(session)?;
+        let frames = self.net.counts.frames - before.frames;
         let copies = self.net.counts.copies - before.copies;
         let frames_max = FIRST_ANSWER_FRAMES_MAX + FRAMES_PER_COPY * copies.min(FIRST_ANSWER_COPIES_MAX);
+        let reads = self.disks.iter().zip(reads).map(|(disk, before)| disk.reads - before);
+        let reads = reads.max().unwrap_or_default();
         if frames > frames_max || reads > FIRST_ANSWER_READS_MAX {
             let words =
                 format!("after {fault:?} it took {frames} frames, {copies} copies, and {reads} reads of one device");
@@ -312,12 +263,10 @@ impl World {
 
     /// Waits until a session is open or closed, and its operations have ended.
     pub(super) fn finish(&mut self, session: usize) -> Result<(), Violation> {
-        self.reach_in_time("all operations end", |world| world.is_finished(session))
-    }
-
-    fn is_finished(&self, session: usize) -> bool {
-        let session = &self.sessions[session];
-        matches!(session.phase, SessionPhase::Open | SessionPhase::Over) && session.guest.in_flight.is_empty()
+        self.reach_in_time("all operations end", |world| {
+            let session = &world.sessions[session];
+            matches!(session.phase, SessionPhase::Open | SessionPhase::Over) && session.guest.in_flight.is_empty()
+        })
     }
 
     fn reach_in_time(&mut self, what: &str, is_done: impl FnMut(&mut World) -> bool) -> Result<(), Violation> {

@@ -21,6 +21,7 @@ pub mod canary;
 pub mod coordinator;
 pub mod device;
 pub mod disks;
+pub mod drops;
 pub mod fingerprint;
 pub mod guests;
 pub mod initiators;

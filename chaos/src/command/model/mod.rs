@@ -25,6 +25,8 @@ use cairn_chaos::model::{canary, story, walk};
 use clap::Args;
 use serde_json::json;
 
+use self::walked::WalkedModel;
+
 /// Arguments of `chaos model`.
 #[derive(Args)]
 pub(crate) struct ModelArgs {
@@ -66,27 +68,14 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         disks::list();
         guests::list();
         recovery::list();
-        walked::RINGS.list();
-        walked::WATERMARK.list();
-        walked::QUORUMS.list();
-        walked::INITIATORS.list();
-        walked::MIRRORS.list();
+        walked::ALL.iter().for_each(|model| model.list());
         snapshots::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
-        let models = [
-            recovery::without,
-            disks::without,
-            guests::without,
-            snapshots::without,
-            |args: &_, name: &_| walked::RINGS.without(args, name),
-            |args: &_, name: &_| walked::WATERMARK.without(args, name),
-            |args: &_, name: &_| walked::QUORUMS.without(args, name),
-            |args: &_, name: &_| walked::INITIATORS.without(args, name),
-            |args: &_, name: &_| walked::MIRRORS.without(args, name),
-        ];
-        if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
+        let models = [recovery::without, disks::without, guests::without, snapshots::without];
+        let found = models.iter().find_map(|without| without(args, name));
+        if let Some(is_found) = found.or_else(|| walked::ALL.iter().find_map(|model| model.without(args, name))) {
             return super::exit_code(is_found);
         }
         let Some(rule) = Rule::named(name) else {
@@ -105,20 +94,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
     let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
-    let has_rings = args.scope.as_ref().is_none_or(|name| name == walked::RINGS.scope);
-    let has_watermark = args.scope.as_ref().is_none_or(|name| name == walked::WATERMARK.scope);
-    let has_quorums = args.scope.as_ref().is_none_or(|name| name == walked::QUORUMS.scope);
-    let has_initiators = args.scope.as_ref().is_none_or(|name| name == walked::INITIATORS.scope);
-    let has_mirrors = args.scope.as_ref().is_none_or(|name| name == walked::MIRRORS.scope);
-    let has_small_model = has_mirrors
-        || has_initiators
-        || has_rings
-        || has_watermark
-        || has_quorums
-        || has_snapshots
-        || has_recovery
-        || has_disks
-        || has_guests;
+    let is_chosen = |model: &&dyn WalkedModel| args.scope.as_ref().is_none_or(|name| name == model.scope());
+    let has_small_model = walked::ALL.iter().any(is_chosen) || has_snapshots || has_recovery || has_disks || has_guests;
     if chosen.is_empty() && !has_small_model {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
@@ -146,30 +123,30 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     good &= is_kept != Some(false);
     let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
     good &= is_kept != Some(false);
-    let (is_kept, rings) = has_rings.then(|| walked::RINGS.check(args)).unzip();
-    good &= is_kept != Some(false);
-    let (is_kept, watermark) = has_watermark.then(|| walked::WATERMARK.check(args)).unzip();
-    good &= is_kept != Some(false);
-    let (is_kept, quorums) = has_quorums.then(|| walked::QUORUMS.check(args)).unzip();
-    good &= is_kept != Some(false);
-    let (is_kept, initiators) = has_initiators.then(|| walked::INITIATORS.check(args)).unzip();
-    good &= is_kept != Some(false);
-    let (is_kept, mirrors) = has_mirrors.then(|| walked::MIRRORS.check(args)).unzip();
-    good &= is_kept != Some(false);
+    let mut report = json!({});
+    for model in walked::ALL {
+        let (is_kept, found) = is_chosen(model).then(|| model.check(args)).unzip();
+        good &= is_kept != Some(false);
+        report[model.scope()] = json!(found);
+    }
     let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
     good &= is_kept != Some(false);
     let recovery = has_recovery.then(|| recovery::check(args));
     good &= recovery.as_ref().is_none_or(|(kept, _)| *kept);
     let recovery = recovery.map(|(_, found)| found);
     if args.json {
-        println!(
-            "{}",
-            json!({
-                "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
-                "recovery": recovery, "guests": guests, "rings": rings, "snapshots": snapshots, "disks": disks,
-                "watermark": watermark, "quorums": quorums, "initiators": initiators, "mirrors": mirrors,
-            })
-        );
+        let others = [
+            ("kept", json!(good)),
+            ("scopes", json!(result)),
+            ("walks", walks),
+            ("canaries", canaries),
+            ("recovery", json!(recovery)),
+            ("guests", json!(guests)),
+            ("snapshots", json!(snapshots)),
+            ("disks", json!(disks)),
+        ];
+        others.into_iter().for_each(|(name, found)| report[name] = found);
+        println!("{report}");
     }
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

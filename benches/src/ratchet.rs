@@ -1,6 +1,6 @@
 //! Compares counts with those that an earlier run has recorded in a file, so that the data path can't get more costly
-//! unnoticed. A count that falls must be recorded too: otherwise a later change could use up the gain. A goal that the
-//! recorded count meets is a gate: a count that misses it fails, and can't be recorded.
+//! unnoticed. A count that falls must be recorded too: otherwise a later change could use up the gain. A count that
+//! misses its goal fails, and can't be recorded.
 //!
 //! The file has a line `# compiler: VERSION, ARCHITECTURE`, and then a name and a value on each line, separated by a
 //! tab.
@@ -20,7 +20,7 @@ pub struct RatchetOptions {
     /// Fail if a count differs from the one in this file. Compare only builds of the same profile.
     #[arg(long, value_name = "FILE")]
     pub ratchet: Option<PathBuf>,
-    /// Write the counts that differ to that file, instead of failing. A goal that was met must still be met.
+    /// Write the counts that differ to that file, instead of failing. Each must still meet its goal.
     #[arg(long, requires = "ratchet")]
     pub record: bool,
 }
@@ -39,12 +39,16 @@ pub struct Count {
 }
 
 impl Count {
-    /// Whether the value is above `goal`. A noisy count must exceed it by more than its tolerance.
-    fn misses(&self, goal: f64) -> bool {
-        match self.tolerance {
-            Tolerance::Noisy => self.tolerance.is_exceeded(goal, self.value),
-            Tolerance::Exact | Tolerance::Steady | Tolerance::NearZero => self.value > goal,
-        }
+    /// Describes the count if it misses its goal. Runs of one build differ by up to a third in a noisy count, so such
+    /// a count may be that much above its goal.
+    fn missed_goal(&self) -> Option<String> {
+        let margin = match self.tolerance {
+            Tolerance::Noisy => 4.0 / 3.0,
+            Tolerance::Exact | Tolerance::Steady | Tolerance::NearZero => 1.0,
+        };
+        let Count { name, value, .. } = self;
+        let goal = self.goal.filter(|goal| *value > goal * margin)?;
+        Some(format!("{name}: MISSES its goal of {goal}, with {value:.3}"))
     }
 }
 
@@ -77,8 +81,7 @@ impl RatchetOptions {
     /// Compares or records the counts of `program`, as the options say.
     ///
     /// # Errors
-    /// The file can't be read or written, a count misses a goal that the recorded one meets, or a count differs and
-    /// `--record` is not given.
+    /// The file can't be read or written, a count misses its goal, or a count differs and `--record` is not given.
     pub fn apply(&self, program: &Path, counts: &[Count]) -> anyhow::Result<()> {
         self.apply_to(program, counts, |_| true)
     }
@@ -104,12 +107,11 @@ impl RatchetOptions {
         recorded.values.retain(|name, _| is_expected(name));
         let compiler = compiler_of(program)?;
         let changes = recorded.changes(counts);
-        let lost_goals = recorded.lost_goals(counts);
-        changes.iter().chain(&lost_goals).for_each(|line| println!("{line}"));
+        let missed = Vec::from_iter(counts.iter().filter_map(Count::missed_goal));
+        changes.iter().chain(&missed).for_each(|line| println!("{line}"));
         ensure!(
-            lost_goals.is_empty(),
-            "some counts miss goals that those in {name} meet. To give up such a goal, remove its line from that \
-             file and record the counts. Other load on the machine raises the counts of real processes"
+            missed.is_empty(),
+            "some counts miss their goals. Other load on the machine raises the counts of real processes"
         );
         if self.record {
             let text = recorded.updated(&compiler, counts);
@@ -162,24 +164,6 @@ impl Recorded {
         (!count.tolerance.is_exceeded(old.min(count.value), old.max(count.value))).then_some(old)
     }
 
-    /// Returns the count's goal, if the recorded value meets it.
-    fn met_goal(&self, count: &Count) -> Option<f64> {
-        let old = *self.values.get(&count.name)?;
-        count.goal.filter(|goal| old <= *goal)
-    }
-
-    /// Describes each count that misses a goal that its recorded value meets.
-    fn lost_goals(&self, counts: &[Count]) -> Vec<String> {
-        let lost = counts.iter().filter_map(|count| {
-            let goal = self.met_goal(count).filter(|goal| count.misses(*goal))?;
-            Some(format!(
-                "{}: MISSES its goal of {goal}, with {:.3}",
-                count.name, count.value
-            ))
-        });
-        lost.collect()
-    }
-
     /// Describes each count that has changed, is new, or was not measured.
     fn changes(&self, counts: &[Count]) -> Vec<String> {
         let changed = counts.iter().filter(|count| self.matching(count).is_none());
@@ -194,11 +178,10 @@ impl Recorded {
     }
 
     /// Returns the new contents of the file. A count within its tolerance keeps its value, so that many small rises
-    /// add up to a failure. A noisy count is not recorded above a goal that it has met, so that the goal stays a gate.
+    /// add up to a failure.
     fn updated(&self, compiler: &str, counts: &[Count]) -> String {
         let line = |count: &Count| {
             let value = self.matching(count).unwrap_or(count.value);
-            let value = self.met_goal(count).map_or(value, |goal| value.min(goal));
             format!("{}\t{value:.3}\n", count.name)
         };
         format!(
@@ -254,29 +237,20 @@ mod tests {
     }
 
     #[test]
-    fn goal_is_a_gate_only_if_the_recorded_count_meets_it() {
-        let recorded = Recorded::parse("met\t9.9\nunmet\t10.1\nnoise\t9\nbeyond\t9\nlane\t0.000\n").unwrap();
+    fn count_above_its_goal_is_reported_and_only_a_noisy_one_has_a_margin() {
         let counts = [
-            with_goal("met", 10.2, Tolerance::Steady, 10.0),
-            with_goal("unmet", 10.2, Tolerance::Steady, 10.0),
-            with_goal("new", 10.2, Tolerance::Steady, 10.0),
-            with_goal("noise", 15.0, Tolerance::Noisy, 10.0),
-            with_goal("beyond", 16.0, Tolerance::Noisy, 10.0),
+            with_goal("met", 10.0, Tolerance::Steady, 10.0),
+            with_goal("steady", 10.2, Tolerance::Steady, 10.0),
+            with_goal("noise", 13.0, Tolerance::Noisy, 10.0),
+            with_goal("beyond", 14.0, Tolerance::Noisy, 10.0),
             with_goal("lane", 0.008, Tolerance::NearZero, 0.005),
         ];
         let expected = [
-            "met: MISSES its goal of 10, with 10.200",
-            "beyond: MISSES its goal of 10, with 16.000",
+            "steady: MISSES its goal of 10, with 10.200",
+            "beyond: MISSES its goal of 10, with 14.000",
             "lane: MISSES its goal of 0.005, with 0.008",
         ];
-        assert_eq!(recorded.lost_goals(&counts), expected);
-    }
-
-    #[test]
-    fn recording_a_noisy_count_keeps_its_goal_met() {
-        let recorded = Recorded::parse("sleeps\t5\n").unwrap();
-        let text = recorded.updated("a", &[with_goal("sleeps", 12.0, Tolerance::Noisy, 10.0)]);
-        assert_eq!(text, "# compiler: a\nsleeps\t10.000\n");
+        assert_eq!(Vec::from_iter(counts.iter().filter_map(Count::missed_goal)), expected);
     }
 
     #[test]

@@ -8,20 +8,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::units::ByteSize;
-use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::dev::Dev;
 use cairn_wire::limits::NETWORK_THREADS_MAX;
-use cairn_wire::network_threads::{NETWORK_THREAD_NAME, NETWORK_THREADS_VARIABLE};
+use cairn_wire::network_threads::NETWORK_THREAD_NAME;
 
 use crate::calls;
 use crate::guest::vhost::Guest;
 use crate::matrix::{Case, DEEP_READS, DEEP_WRITES, LARGE_READS, LARGE_WRITES};
 use crate::store::stats::Spread;
 use crate::store::work::{self, Stop};
-use crate::targets::{self, Medium, VOLUME};
+use crate::targets::{self, Medium, SMALL_DEVICE_SIZE as DEVICE_SIZE, SMALL_VOLUME_SIZE as VOLUME_SIZE};
 
-const VOLUME_SIZE: ByteSize = ByteSize(64 << 20);
-const DEVICE_SIZE: ByteSize = ByteSize(256 << 20);
 /// The cases of a round. The long writes restore the order of the blocks for the long reads.
 const CASES: [Case; 4] = [LARGE_WRITES, LARGE_READS, DEEP_READS, DEEP_WRITES];
 /// The time for which a case of small requests runs before it is measured, so that its connections are dedicated and
@@ -130,20 +127,7 @@ fn is_small(case: &Case) -> bool {
 }
 
 fn start(name: &'static str, cairn: &Path, network_threads: u8, devices: u8) -> anyhow::Result<Cluster> {
-    let dir = Medium::Memory.default_dir();
-    targets::check_room(&dir, ByteSize(3 * u64::from(devices) * DEVICE_SIZE.0))?;
-    let mut options = DevOptions::new(cairn)
-        .local_tls(true)
-        .volumes(&[&format!("{VOLUME}:1M")])
-        .device_size(&DEVICE_SIZE.0.to_string())
-        .args(&["--metas", "1", "--export-threads", "1"]);
-    options
-        .env
-        .push((NETWORK_THREADS_VARIABLE, network_threads.to_string()));
-    let mut dev = Dev::start(options, DevDir::new(&dir)?)?;
-    targets::add_devices(&mut dev, devices)?;
-    targets::stop_flushing(&mut dev)?;
-    targets::create_anew(&dev, VOLUME_SIZE, &[])?;
+    let dev = targets::start_small_cluster(cairn, Medium::Memory, devices, network_threads, [])?;
     let fill = LARGE_WRITES.load(VOLUME_SIZE, Stop::Once);
     let depth = DEEP_WRITES.load(VOLUME_SIZE, Stop::Once).depth;
     let mut guest = Guest::connect(&targets::vhost_socket(&dev)?, depth, fill.blocks)?;

@@ -16,6 +16,7 @@ use cairn_testkit::process::Guarded;
 use cairn_testkit::wait::wait_until;
 use cairn_testkit::{scrape, tools};
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
+use cairn_wire::network_threads::NETWORK_THREADS_VARIABLE;
 use clap::ValueEnum;
 
 use crate::ceph::{Ceph, ConnectionMode};
@@ -428,6 +429,40 @@ fn bring_up_cairn(kind: Kind, setup: &Setup, cairn: &Path) -> anyhow::Result<Up>
         cluster: Some(cluster),
         peer: None,
     })
+}
+
+/// The volume's size in a cluster of [`start_small_cluster`].
+pub(crate) const SMALL_VOLUME_SIZE: ByteSize = ByteSize(64 << 20);
+/// The size of each device in a cluster of [`start_small_cluster`].
+pub(crate) const SMALL_DEVICE_SIZE: ByteSize = ByteSize(256 << 20);
+
+/// Starts a cluster in which the cost of a request is measured: three nodes with `devices` small devices each, one
+/// thread in the export, and TLS. Its processes get `network_threads`, and the further variables `environment`.
+pub(crate) fn start_small_cluster(
+    cairn: &Path,
+    medium: Medium,
+    devices: u8,
+    network_threads: u8,
+    environment: impl IntoIterator<Item = (&'static str, String)>,
+) -> anyhow::Result<Dev> {
+    let dir = medium.default_dir();
+    check_room(&dir, ByteSize(3 * u64::from(devices) * SMALL_DEVICE_SIZE.0))?;
+    let mut options = DevOptions::new(cairn)
+        .local_tls(true)
+        .volumes(&[&format!("{VOLUME}:1M")])
+        .device_size(&SMALL_DEVICE_SIZE.0.to_string())
+        .args(&["--metas", "1", "--export-threads", "1"]);
+    options.env.extend(environment);
+    options
+        .env
+        .push((NETWORK_THREADS_VARIABLE, network_threads.to_string()));
+    let mut cluster = Dev::start(options, DevDir::new(&dir)?)?;
+    add_devices(&mut cluster, devices)?;
+    if medium == Medium::Memory {
+        stop_flushing(&mut cluster)?;
+    }
+    create_anew(&cluster, SMALL_VOLUME_SIZE, &[])?;
+    Ok(cluster)
 }
 
 /// Restarts each node with write cache `none`.

@@ -14,11 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use cairn_cli::config::Span;
-use cairn_proto::units::ByteSize;
-use cairn_testkit::dev::{Dev, DevDir, DevOptions};
-use cairn_testkit::scrape;
+use cairn_testkit::dev::Dev;
 
 use self::meters::Meter;
 use self::preload::Preload;
@@ -29,16 +27,16 @@ use crate::guest::vhost::Guest;
 use crate::matrix::{Case, DEEP_WRITES, LARGE_READS, LARGE_WRITES};
 use crate::ratchet::{self, RatchetOptions};
 use crate::store::work::{self, Load, Stop};
-use crate::targets::{self, Medium, VOLUME};
+use crate::targets::{self, Medium, SMALL_DEVICE_SIZE as DEVICE_SIZE, SMALL_VOLUME_SIZE as VOLUME_SIZE};
 
-const VOLUME_SIZE: ByteSize = ByteSize(64 << 20);
-const DEVICE_SIZE: ByteSize = ByteSize(256 << 20);
 /// The guest's pause after each queue, in which the third replica finishes its writes.
 const PAUSE: Duration = Duration::from_micros(500);
 /// The time that the processes get to finish the work of a run.
 const SETTLE: Duration = Duration::from_millis(100);
 /// The time without a copied byte after which the repair of a replica counts as finished.
 const REPAIR_IDLE: Duration = Duration::from_secs(1);
+/// The number of times [`REPAIR_IDLE`] that a repair of the small volume may take.
+const REPAIR_POLLS_MAX: u32 = 120;
 /// The processes whose counts are summed, by the start of their names.
 const ROLES: [&str; 2] = ["export", "node"];
 
@@ -98,28 +96,12 @@ pub fn run(options: &CountsOptions) -> anyhow::Result<()> {
 }
 
 fn start_cluster(cairn: &Path, devices: u8, medium: Medium, preload: &Preload) -> anyhow::Result<Dev> {
-    let dir = medium.default_dir();
-    targets::check_room(&dir, ByteSize(3 * u64::from(devices) * DEVICE_SIZE.0))?;
-    let mut options = DevOptions::new(cairn)
-        .local_tls(true)
-        .volumes(&[&format!("{VOLUME}:1M")])
-        .device_size(&DEVICE_SIZE.0.to_string())
-        .args(&["--metas", "1", "--export-threads", "1"]);
-    options.env.extend(preload.environment());
-    options
-        .env
-        .push((cairn_wire::network_threads::NETWORK_THREADS_VARIABLE, "0".to_string()));
-    let mut cluster = Dev::start(options, DevDir::new(&dir)?)?;
-    targets::add_devices(&mut cluster, devices)?;
-    if medium == Medium::Memory {
-        targets::stop_flushing(&mut cluster)?;
-    }
+    let mut cluster = targets::start_small_cluster(cairn, medium, devices, 0, preload.environment())?;
     for role in ROLES {
         targets::reconfigure(&mut cluster, role, |config| {
             config.process.busy_poll = Some(Span(Duration::ZERO));
         })?;
     }
-    targets::create_anew(&cluster, VOLUME_SIZE, &[])?;
     Ok(cluster)
 }
 
@@ -168,16 +150,17 @@ fn count(cluster: &Dev, symbols: &Symbols, preload: &Preload, cases: &[Case], ro
 /// Waits for the copies to a replica that has fallen behind in earlier writes, which the next run would count as its
 /// own work. `copied_bytes` is what the nodes had copied at the last call.
 fn wait_for_repairs(cluster: &Dev, copied_bytes: &mut u64) -> anyhow::Result<()> {
-    loop {
-        let mut total = 0;
-        for (node, _) in cluster.pids().into_iter().filter(|(part, _)| part.starts_with("node")) {
-            total += scrape::sum(&cluster.metrics(&node)?, "cairn_node_copied_bytes_total", "") as u64;
-        }
+    for _ in 0..REPAIR_POLLS_MAX {
+        let total = targets::sum_of_nodes(cluster, "cairn_node_copied_bytes_total", "")? as u64;
         if std::mem::replace(copied_bytes, total) == total {
             return Ok(());
         }
         std::thread::sleep(REPAIR_IDLE);
     }
+    bail!(
+        "the idle cluster still repairs a replica after {:?}",
+        REPAIR_POLLS_MAX * REPAIR_IDLE
+    )
 }
 
 fn load_of(case: &Case) -> Load {

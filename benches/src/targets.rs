@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use cairn_cli::config::{Config, DeviceSection, WriteCache};
@@ -18,6 +18,7 @@ use cairn_testkit::{scrape, tools};
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
 use cairn_wire::network_threads::NETWORK_THREADS_VARIABLE;
 use clap::ValueEnum;
+use serde_json::Value;
 
 use crate::ceph::{Ceph, ConnectionMode};
 use crate::cost::Role;
@@ -510,11 +511,30 @@ pub(crate) fn reconfigure(cluster: &mut Dev, prefix: &str, change: impl Fn(&mut 
         let line = cluster.kill(&part);
         cluster.restart(&part, &line);
     }
+    // Until its first heartbeat a restarted node still counts as up. That heartbeat may lack devices that it is
+    // opening, and a new volume would then be placed without them.
+    let restarted = Instant::now();
+    let is_healthy =
+        || all_nodes_report_since(cluster, restarted) && run_cairn(cluster, &["status", "--check"]).is_ok();
     ensure!(
-        wait_until(LISTEN_BOUND, || run_cairn(cluster, &["status", "--check"]).is_ok()),
+        wait_until(LISTEN_BOUND, is_healthy),
         "the cluster is not healthy {LISTEN_BOUND:?} after a restart"
     );
     Ok(())
+}
+
+/// Whether each node has sent a heartbeat after `since`, and all devices are up.
+fn all_nodes_report_since(cluster: &Dev, since: Instant) -> bool {
+    let elapsed = since.elapsed();
+    let is_ready = |node: &Value| {
+        let heard_ago = node["heard_ms_ago"].as_u64().map(Duration::from_millis);
+        let mut devices = node["devices"].as_array().into_iter().flatten();
+        heard_ago.is_some_and(|ago| ago < elapsed) && devices.all(|device| device["state"] == "up")
+    };
+    let listed = rebuild::json(cluster, &["node", "list"]).unwrap_or_default();
+    listed["nodes"]
+        .as_array()
+        .is_some_and(|nodes| nodes.iter().all(is_ready))
 }
 
 /// Replaces the cluster's empty volume by one with these flags. The new volume is placed with all devices known, so no

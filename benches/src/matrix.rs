@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
-use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::limits::{BLOCK_BYTES, BULK_BYTES_MIN};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, STOP_BOUND};
 use cairn_testkit::fio::Figures;
@@ -385,7 +385,8 @@ fn empty_cache(dir: &Path) -> anyhow::Result<()> {
 fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime: Duration) -> anyhow::Result<Sample> {
     let load = case.load(size, Stop::After(runtime));
     let mut guest = up.access.connect(&load)?;
-    let counted = counted(up);
+    // The export samples no round trips on the bulk lane, so the time of a long request can't be split into stages.
+    let counted = counted(up).filter(|_| case.blocks as usize * BLOCK_BYTES < BULK_BYTES_MIN);
     let system_calls = up.cluster.as_ref().map(SystemCalls::now);
     let wake_ups = WakeUps::now(&up.roles);
     let cpu = Cpu::now(&up.roles);

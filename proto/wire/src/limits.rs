@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-/// Nice value of a bulk thread, which gives it a third of the usual weight. In a process with a higher one, such as a
+/// Nice value of a bulk thread, which gives it half of the usual weight. In a process with a higher one, such as a
 /// mover, it keeps that: all of such a process's work is bulk work, and two reductions would starve it.
 ///
-/// With 10, long requests keep less than half of their rate beside other busy processes.
-pub const BULK_NICE: i32 = 5;
+/// With 5, long writes can keep less than half of their rate beside other busy processes.
+pub const BULK_NICE: i32 = 3;
 /// Time slice of a bulk thread. It only has to exceed the kernel's default, which is at most 3 ms.
 pub const BULK_TIME_SLICE: Duration = Duration::from_millis(4);
 

@@ -9,10 +9,11 @@ use cairn_wire::network_threads::NETWORK_THREADS_VARIABLE;
 
 use crate::recover::{ask, recover, wait_heard};
 use crate::support::cluster::{WHOLE_BOUND, metric, wait_healthy};
-use crate::support::{cairn, cluster_dir};
+use crate::support::{cairn, cluster_dir, noise};
 
 const DEPTH: u64 = 64;
 const BLOCK_BYTES: u32 = 4096;
+const ENOSPC: u32 = 28;
 const PARTS: [&str; 4] = ["export", "node-1", "node-2", "node-3"];
 
 /// A guest that rewrites every other one of its first blocks, with a new content in each round.
@@ -114,6 +115,42 @@ fn deep_queue_survives_a_node_on_network_threads_and_a_shallow_one_leaves_them()
         PARTS.iter().all(|part| lent_connections(&dev, part) == 0.0)
     };
     assert!(busy_wait_until(WHOLE_BOUND, is_returned));
+}
+
+#[test]
+fn deep_queue_on_network_threads_meets_full_devices_and_still_overwrites() {
+    let options = DevOptions::new(cairn()).volumes(&["demo:256M"]).device_size("64M");
+    let (dev, mut guest) = start(options);
+    ask(&dev, "volume set demo --compression off");
+    guest.load_until_lent(&dev, &PARTS);
+
+    // These writes are short, so they don't take the bulk lane.
+    let (data, mut offset) = (noise(1, 8 * BLOCK_BYTES as usize), Guest::offset_of(DEPTH));
+    let (mut stored, mut refused) = (Vec::new(), 0);
+    while refused == 0 {
+        let mut offsets = BTreeMap::new();
+        for _ in 0..DEPTH {
+            let write = Command::Write { fua: false };
+            offsets.insert(
+                guest.nbd.submit(write, offset, data.len() as u32, &data).unwrap(),
+                offset,
+            );
+            offset += data.len() as u64;
+        }
+        while guest.nbd.under_way() > 0 {
+            let reply = guest.nbd.poll(WHOLE_BOUND).unwrap().unwrap();
+            match reply.error {
+                0 => stored.push(offsets[&reply.handle]),
+                ENOSPC => refused += 1,
+                other => panic!("error {other}"),
+            }
+        }
+    }
+    assert!(lent_connections(&dev, "export") > 0.0);
+    guest.load_until_lent(&dev, &PARTS);
+    for offset in stored {
+        assert!(guest.nbd.read(offset, data.len() as u32) == data, "at {offset}");
+    }
 }
 
 #[test]

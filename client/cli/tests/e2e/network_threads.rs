@@ -137,14 +137,21 @@ fn deep_queue_on_network_threads_meets_full_devices_and_still_overwrites() {
             );
             offset += data.len() as u64;
         }
-        while guest.nbd.under_way() > 0 {
+        // A refused write waits for the metadata servers' forecast of space before it fails. A guest that sent nothing
+        // in that time would have a shallow queue (rule NW2), so this one goes on overwriting.
+        while !offsets.is_empty() {
+            if guest.nbd.under_way() == offsets.len() {
+                guest.submit_writes();
+            }
             let reply = guest.nbd.poll(WHOLE_BOUND).unwrap().unwrap();
-            match reply.error {
-                0 => stored.push(offsets[&reply.handle]),
-                ENOSPC => refused += 1,
-                other => panic!("error {other}"),
+            match (offsets.remove(&reply.handle), reply.error) {
+                (Some(offset), 0) => stored.push(offset),
+                (Some(_), ENOSPC) => refused += 1,
+                (None, 0) => {}
+                (offset, error) => panic!("error {error} of the write at {offset:?}, where `None` is an overwrite"),
             }
         }
+        guest.verify();
     }
     assert!(lent_connections(&dev, "export") > 0.0);
     guest.load_until_lent(&dev, &PARTS);

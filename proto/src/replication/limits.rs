@@ -245,6 +245,7 @@ pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 /// Time for which a query for changed or allocated blocks waits for the replicas to be reconciled, counted from when
 /// the group started serving other I/O. After that, a changed-blocks query shortens the timeouts for missing replicas,
 /// and an allocation query reports every block as allocated. In a group that was served before, it does so at once.
+/// From the same moment on, a read no longer waits long for one slow replica.
 pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a single request without a response makes a member count as unresponsive, even if it serves other

@@ -196,11 +196,22 @@ impl Group {
         self.witnesses() == self.in_sync || open() < EARLY_WRITE_BLOCKS_MAX
     }
 
-    fn start_early(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
+    /// Returns true if the group has been served early for [`LIST_TIMEOUT`].
+    fn is_early_for_long(&self, cx: &Context) -> bool {
         let is_long = |at: Time| cx.now.saturating_since(at) >= LIST_TIMEOUT;
-        let is_long = self.startup.early_at.is_some_and(is_long);
+        self.startup.early_at.is_some_and(is_long)
+    }
+
+    /// Returns true if the waits that an attach may cause are over, so that promise 4 applies. A first comparison can
+    /// last for hours, so its end is not the criterion.
+    fn has_running_guest(&self, cx: &Context) -> bool {
+        self.startup.is_repeated || self.is_early_for_long(cx)
+    }
+
+    fn start_early(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
+        let is_long = self.is_early_for_long(cx);
         // Writes to its blocks wait behind a block status, so it must not wait once a guest is running.
-        let is_status_due = is_long || self.startup.is_repeated;
+        let is_status_due = self.has_running_guest(cx);
         match operation {
             Operation::Read { range } if !self.lost.touches(range) => self.start_early_read(cx, op, range),
             // Each rejected write may use up part of a full member's reserve.
@@ -419,8 +430,10 @@ impl Group {
     /// but a running guest must not wait for one stalled member if the others can decide the read (promise 4).
     fn early_read_timeout(&self, cx: &Context, read: u64) -> Duration {
         let state = &self.io.early.reads[&read];
-        let can_go_on =
-            self.startup.is_repeated && !state.merged.has_damage() && self.is_undamaged() && !self.has_full_member(cx);
+        let can_go_on = self.has_running_guest(cx)
+            && !state.merged.has_damage()
+            && self.is_undamaged()
+            && !self.has_full_member(cx);
         match state.quorum_time.filter(|_| can_go_on) {
             Some(took) => STALL_MIN
                 .max(took * STALL_RESPONSE_FACTOR)

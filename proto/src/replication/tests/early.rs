@@ -7,7 +7,7 @@ use super::usual;
 use super::world::World;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::message::Message;
-use crate::replication::{Notice, Operation, ReplicationLimits};
+use crate::replication::{GroupPhase, Notice, Operation, ReplicationLimits};
 use crate::units::BlockRange;
 
 /// Lets all arrive that is under way, for so many milliseconds.
@@ -190,6 +190,26 @@ fn member_timeout_depends_on_progress_not_total_duration() {
 #[test]
 fn holder_stall_does_not_count_towards_member_timeout() {
     a_pause_of_the_holder_counts_against_nobody(usual());
+}
+
+#[test]
+fn read_waits_for_a_slow_member_only_at_the_start_of_a_long_first_comparison() {
+    for (compared_ms, is_prompt) in [(0, false), (3000, true)] {
+        let mut world = attached(usual());
+        complete(&mut world, 0, range(0, 4), true);
+        while world.deliver_any() {}
+        world.meta.down = true;
+        let h = take_over(&mut world, &[0, 1, 2]);
+        world.catch(h, [2], |it| matches!(it, Message::Collect(list) if list.group.0 == 0));
+        wait(&mut world, compared_ms);
+        read(&mut world, h, range(0, 4));
+        world.catch(h, [2], |it| matches!(it, Message::Read(_)));
+        wait(&mut world, 90);
+        assert_eq!(world.status(h)[0].phase, GroupPhase::Reconciling);
+        assert_eq!(world.is_idle(h), is_prompt, "after {compared_ms} ms");
+        world.run_until("read", |world| world.is_idle(h));
+        world.history.check().unwrap();
+    }
 }
 
 #[test]

@@ -464,6 +464,14 @@ impl World {
             let Some(state) = world.state_with_all_reports().cloned() else {
                 return Ok(false);
             };
+            // A fault may take a node away again before it has reported. The refusal of the adoption then tells the
+            // operator to start that node.
+            let is_awaited = |node: &u8| state.awaits_replica_report(&world.setup.device(*node));
+            if !state.discovered().is_empty() && world.losses.away.iter().any(is_awaited) {
+                world.count("nodes-called-back");
+                world.switch_nodes_on();
+                return Ok(false);
+            }
             // Skip a volume whose descriptor needs the next feature level. It can be adopted only after the leader has
             // raised the level (rule U4).
             for (&volume, found) in state.discovered().iter().filter(|(_, it)| it.deferred.is_none()) {

@@ -3,10 +3,12 @@
 //! damages containers, the disk blocks that hold compressed data.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_proto::time::Time;
 use cairn_storage_node::host::DeviceHost;
 use cairn_storage_node::store::{CompressionLimits, CompressionPolicy};
 use cairn_storage_node::testing::store::containers::{destroyed_by, is_container};
@@ -74,6 +76,8 @@ impl Options {
 pub(super) struct Compression {
     /// The compression policy of all nodes. The simulator gives it to them directly, not through the metadata servers.
     pub(super) policy: Arc<CompressionPolicy>,
+    /// The periods during which the codec jobs of all nodes have run.
+    pub(super) codec_jobs: Vec<Range<Time>>,
     rng: Rng,
     /// Counters for the report: the simulator's own actions, plus the compression counters of node processes that have
     /// ended.
@@ -84,9 +88,16 @@ impl Compression {
     pub(super) fn new(seed: u64) -> Compression {
         Compression {
             policy: Arc::default(),
+            codec_jobs: Vec::new(),
             rng: Rng::stream(seed, "compression"),
             counts: Counts::new(),
         }
+    }
+
+    /// Returns the longest part of `period` during which a single codec job has run.
+    pub(super) fn longest_job_within(&self, period: &Range<Time>) -> Duration {
+        let overlap = |job: &Range<Time>| job.end.min(period.end).saturating_since(job.start.max(period.start));
+        self.codec_jobs.iter().map(overlap).max().unwrap_or_default()
     }
 
     /// Adds the compression counters of a process that is ending to the totals, so that they are not lost.

@@ -632,7 +632,11 @@ impl World {
             let end = op.ended.as_ref()?.1;
             let span = end.saturating_since(op.called.1);
             let bound = self.wait_bound(op.volume, end)?;
+            // A codec job is one of the seed's latencies too, and can take 400 ms on a node without a fault. Only the
+            // jobs that have really run count, because an allowance for the worst case would hide other waits.
+            let codec_time = || self.compression.longest_job_within(&(op.called.1..end));
             let is_excused = span <= usual
+                || span <= usual + codec_time()
                 || self
                     .excused
                     .by(SLOW_WITH_ONE_FAULT, span <= WAIT_BOUND && may_wait(op, WAIT_BOUND))

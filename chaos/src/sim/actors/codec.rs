@@ -33,8 +33,11 @@ impl Codec {
         }
     }
 
-    pub(super) fn submit(&mut self, now: Time, job: CodecJob) {
-        self.jobs.push((now + self.rng.spread(self.delay), job));
+    /// Starts `job`, and returns the time that it will take.
+    pub(super) fn submit(&mut self, now: Time, job: CodecJob) -> Duration {
+        let duration = self.rng.spread(self.delay);
+        self.jobs.push((now + duration, job));
+        duration
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {

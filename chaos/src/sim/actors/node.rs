@@ -619,7 +619,8 @@ impl NodeActor {
             }
         }
         while let Some(job) = self.real_host().and_then(DeviceHost::poll_codec_job) {
-            self.codec.submit(ctx.now, job);
+            let duration = self.codec.submit(ctx.now, job);
+            ctx.codec_jobs.push(ctx.world..ctx.world + duration);
         }
     }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::time::Time;
 use cairn_storage_node::host::DeviceHost;
@@ -72,12 +73,23 @@ impl Options {
     }
 }
 
+/// A codec job that decompresses blocks for a read request.
+#[derive(Clone, Debug)]
+pub struct Decompression {
+    /// The index of the node that runs the job.
+    pub node: u8,
+    /// The blocks, each as its volume and its number in that volume.
+    pub blocks: Vec<(VolumeId, u64)>,
+    /// The virtual time during which the job runs.
+    pub period: Range<Time>,
+}
+
 /// The simulator's state of compression.
 pub(super) struct Compression {
     /// The compression policy of all nodes. The simulator gives it to them directly, not through the metadata servers.
     pub(super) policy: Arc<CompressionPolicy>,
-    /// The periods during which the codec jobs of all nodes have run.
-    pub(super) codec_jobs: Vec<Range<Time>>,
+    /// The decompressions for read requests that all nodes have begun.
+    pub(super) decompressions: Vec<Decompression>,
     rng: Rng,
     /// Counters for the report: the simulator's own actions, plus the compression counters of node processes that have
     /// ended.
@@ -88,16 +100,10 @@ impl Compression {
     pub(super) fn new(seed: u64) -> Compression {
         Compression {
             policy: Arc::default(),
-            codec_jobs: Vec::new(),
+            decompressions: Vec::new(),
             rng: Rng::stream(seed, "compression"),
             counts: Counts::new(),
         }
-    }
-
-    /// Returns the longest part of `period` during which a single codec job has run.
-    pub(super) fn longest_job_within(&self, period: &Range<Time>) -> Duration {
-        let overlap = |job: &Range<Time>| job.end.min(period.end).saturating_since(job.start.max(period.start));
-        self.codec_jobs.iter().map(overlap).max().unwrap_or_default()
     }
 
     /// Adds the compression counters of a process that is ending to the totals, so that they are not lost.

@@ -237,6 +237,15 @@ excuses! {
             quote: "| two replicas, temporarily | block until one is back online |",
         },
     };
+    SLOW_SECOND_REPLICA = Excuse {
+        name: "slow-second-replica",
+        what: "an operation that waits while one node is faulty, and another one is slow to decompress one of its blocks",
+        when: "for the duration of that decompression, if it ends before the operation does",
+        reason: Reason::Guide {
+            page: "concepts/guarantees.md",
+            quote: "I/O on an attached volume never waits for a single replica that is down, frozen, slow or partitioned",
+        },
+    };
     SLOW_WITH_ONE_FAULT = Excuse {
         name: "slow-with-one-fault",
         what: "an operation that takes 100 ms longer than the seed's latencies explain, with only one node at fault",

@@ -60,6 +60,8 @@ mod schedules;
 mod sets;
 mod setup;
 mod size;
+#[cfg(test)]
+mod slow_codec_tests;
 mod snapshots;
 mod split;
 pub mod swarm;

@@ -15,8 +15,8 @@ use cairn_proto::time::Time;
 use super::actors::operator::OperatorRequest;
 use super::actors::{Actor, Input};
 use super::excuses::{
-    GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_UNTIL_EJECTION, SLOW_UNTIL_RECONNECT, SLOW_WITH_ONE_FAULT,
-    SLOW_WITH_SINGLE_ORIGIN,
+    GROUP_UNAVAILABLE, NO_SPACE, ORIGIN_HOLDER_DEAD, SLOW_SECOND_REPLICA, SLOW_UNTIL_EJECTION, SLOW_UNTIL_RECONNECT,
+    SLOW_WITH_ONE_FAULT, SLOW_WITH_SINGLE_ORIGIN,
 };
 use super::guest::Plan;
 use super::options::Options;
@@ -613,6 +613,18 @@ impl World {
             && self.history.ops().iter().any(|it| is_ahead(it) && reads_origin(it))
     }
 
+    /// Returns how long `op`, which ends at `end`, has waited for a node without a fault to decompress one of its
+    /// blocks. A job that was still running at `end` does not count, because the operation did without it.
+    fn decompression_wait(&self, op: &Op, end: Time) -> Duration {
+        let line = self.history.line_of(op.volume);
+        let is_needed = |(volume, block): &(VolumeId, u64)| line.contains(volume) && op.blocks().contains(block);
+        let jobs = self.compression.decompressions.iter();
+        jobs.filter(|job| job.node != self.victim() && job.period.end <= end && job.blocks.iter().any(is_needed))
+            .map(|job| job.period.end.saturating_since(job.period.start.max(op.called.1)))
+            .max()
+            .unwrap_or_default()
+    }
+
     /// Checks that no operation has waited for long, in a seed in which only one node is ever at fault.
     pub(super) fn check_waits(&mut self) -> Result<(), Violation> {
         if !self.options.single_fault {
@@ -632,11 +644,7 @@ impl World {
             let end = op.ended.as_ref()?.1;
             let span = end.saturating_since(op.called.1);
             let bound = self.wait_bound(op.volume, end)?;
-            // A codec job is one of the seed's latencies too, and can take 400 ms on a node without a fault. Only the
-            // jobs that have really run count, because an allowance for the worst case would hide other waits.
-            let codec_time = || self.compression.longest_job_within(&(op.called.1..end));
             let is_excused = span <= usual
-                || span <= usual + codec_time()
                 || self
                     .excused
                     .by(SLOW_WITH_ONE_FAULT, span <= WAIT_BOUND && may_wait(op, WAIT_BOUND))
@@ -648,7 +656,10 @@ impl World {
                     .by(SLOW_UNTIL_RECONNECT, self.awaits_reconnect(op, end, usual))
                 || self
                     .excused
-                    .by(SLOW_WITH_SINGLE_ORIGIN, self.may_await_single_origin(op, end));
+                    .by(SLOW_WITH_SINGLE_ORIGIN, self.may_await_single_origin(op, end))
+                || self
+                    .excused
+                    .by(SLOW_SECOND_REPLICA, span <= usual + self.decompression_wait(op, end));
             (!is_excused).then_some((span, op.number))
         };
         let Some((span, number)) = self.history.ops().iter().filter_map(waited).max() else {

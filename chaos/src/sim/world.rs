@@ -419,7 +419,7 @@ impl World {
             following: &mut slot.following,
             levels: &self.levels,
             compression_policy: &self.compression.policy,
-            codec_jobs: &mut self.compression.codec_jobs,
+            decompressions: &mut self.compression.decompressions,
             net: &mut self.net,
             out: &mut out,
             trace: &mut self.trace,

@@ -129,6 +129,18 @@ impl CodecJob {
         matches!(self.user, CodecUser::Read(_))
     }
 
+    /// Returns the blocks that the job decompresses for a read request, each as its volume and its number in that
+    /// volume. The simulator uses them to tell which operations wait for the job.
+    #[cfg(any(test, debug_assertions, feature = "testing"))]
+    pub fn decompressed_blocks(&self) -> Vec<(VolumeId, u64)> {
+        match &self.input {
+            CodecInput::Decode(blocks, _) if self.serves_read() => {
+                blocks.iter().map(|it| (it.volume, it.volume_block)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Runs the job. Pass the result to [`Store::handle_codec`](super::Store::handle_codec) of the same store.
     pub fn run(self) -> CodecResult {
         CodecResult {

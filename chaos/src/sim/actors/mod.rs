@@ -46,8 +46,8 @@ pub struct Ctx<'a> {
     pub levels: &'a super::upgrade::Levels,
     /// The compression policy that nodes apply after each heartbeat, in a seed with compression.
     pub compression_policy: &'a Arc<CompressionPolicy>,
-    /// The periods of virtual time during which the codec jobs of all nodes run.
-    pub codec_jobs: &'a mut Vec<std::ops::Range<Time>>,
+    /// The decompressions for read requests that all nodes have begun.
+    pub decompressions: &'a mut Vec<super::compression::Decompression>,
     /// The simulated network, through which the process sends.
     pub net: &'a mut Network<Msg>,
     /// The outputs of the process, which the simulator handles after the event.

@@ -37,7 +37,7 @@ use super::instance_id_of;
 use super::{Ctx, Input, Output, address_of, node_at};
 use crate::sim::balance::Sizes;
 use crate::sim::caller::{Caller, Ended};
-use crate::sim::compression::CompressionOptions;
+use crate::sim::compression::{CompressionOptions, Decompression};
 use crate::sim::model_store::ModelStore;
 use crate::sim::msg::{Answer, Heartbeat, Msg, Request};
 use crate::sim::network::{Delivery, Link, Side};
@@ -619,8 +619,15 @@ impl NodeActor {
             }
         }
         while let Some(job) = self.real_host().and_then(DeviceHost::poll_codec_job) {
+            let blocks = job.decompressed_blocks();
             let duration = self.codec.submit(ctx.now, job);
-            ctx.codec_jobs.push(ctx.world..ctx.world + duration);
+            if !blocks.is_empty() {
+                ctx.decompressions.push(Decompression {
+                    node: self.setup.index,
+                    blocks,
+                    period: ctx.world..ctx.world + duration,
+                });
+            }
         }
     }
 

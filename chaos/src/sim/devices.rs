@@ -11,9 +11,7 @@ use cairn_client::fencing::api::{DeviceState, PlugPolicy};
 use cairn_client::volume::api::VolumeReply;
 use cairn_meta::state::command::{ChangeSettings, Command, EvictVolume, VolumeRef};
 use cairn_meta::state::guests::Guests;
-use cairn_proto::ids::ClusterIncarnation;
-use cairn_proto::ids::GuestName;
-use cairn_proto::ids::{Family, VolumeId};
+use cairn_proto::ids::{ClusterIncarnation, Family, GuestName, GuestTurn, VolumeId};
 use cairn_proto::time::Time;
 use cairn_testkit::rng::Rng;
 
@@ -79,6 +77,17 @@ struct Seen {
     was_silent: bool,
     /// The longest time without a completed write since the guest `last` was granted the disk.
     longest_silence: Duration,
+}
+
+impl Seen {
+    /// Whether `record`, which follows this one, has its guest from a metadata recovery. A recovery first names the
+    /// guest that it finds on the devices. A holder that reports late may know a newer one, which then replaces that
+    /// guest within the same turn (rule M6).
+    fn is_guest_recovered(&self, incarnation: ClusterIncarnation, record: &Guests) -> bool {
+        let is_first_turn = record.turn == GuestTurn::after_recovery(incarnation);
+        let has_other_guest = record.name().is_some() && record.name() != self.record.name();
+        incarnation != self.incarnation || (is_first_turn && has_other_guest)
+    }
 }
 
 pub(super) struct Devices {
@@ -533,9 +542,9 @@ impl World {
             let mut seen = self.devices.seen.remove(&id).unwrap_or_default();
             seen.was_silent |= record.is_displaced || self.now() >= seen.alive_at + SILENCE_MIN;
             seen.longest_silence = seen.longest_silence.max(self.now().saturating_since(seen.alive_at));
-            // A metadata recovery grants the disk anew to the guest that it finds on the devices. That is no take-over,
-            // so it is not checked as one.
-            let is_recovered = std::mem::replace(&mut seen.incarnation, applied.0) != applied.0;
+            // A guest that a recovery finds has not taken the disk over, so it is not checked as if it had.
+            let is_recovered = seen.is_guest_recovered(applied.0, &record);
+            seen.incarnation = applied.0;
             if is_recovered {
                 seen.last = owner_in(&record);
             } else if record.turn.0 == seen.record.turn.0 + 1 {
@@ -600,5 +609,30 @@ impl World {
         let what = verdict.map_err(|promise| self.broken(promise, words))?;
         self.count_device(what);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guest_counts_as_recovered_only_in_the_first_turn_of_an_incarnation() {
+        let incarnation = ClusterIncarnation(7);
+        let record = |guest: &str, later_turns: u64| {
+            let mut record = Guests::of_names(false, Some(GuestName::of_id(guest)), &[]);
+            record.turn = GuestTurn(GuestTurn::after_recovery(incarnation).0 + later_turns);
+            record
+        };
+        assert!(Seen::default().is_guest_recovered(incarnation, &record("on the devices", 0)));
+
+        let seen = Seen {
+            record: record("on the devices", 0),
+            incarnation,
+            ..Seen::default()
+        };
+        assert!(seen.is_guest_recovered(incarnation, &record("of the late holder", 0)));
+        assert!(!seen.is_guest_recovered(incarnation, &record("on the devices", 0)));
+        assert!(!seen.is_guest_recovered(incarnation, &record("granted afterwards", 1)));
     }
 }

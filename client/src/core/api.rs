@@ -724,6 +724,9 @@ pub struct Advice {
     pub id: VolumeId,
     /// Whether the client should release the volume, if it has attached it only for repair.
     pub should_release: bool,
+    /// Whether a repair worker has no replica to fill, eject or repair, and so should release the volume as soon as its
+    /// other work is done.
+    pub should_release_when_done: bool,
     /// Generation number (fencing token) of the most recent grant of write access to the volume, to any client.
     pub generation: Generation,
     /// Whether the membership of some replication group is newer than the client reported, so that the client should

@@ -80,6 +80,8 @@ pub(super) struct Attachment {
     /// Whether a rollback of the volume to a snapshot is waiting for this client, which attached the volume only for
     /// repair, to release it.
     pub(super) blocks_rollback: bool,
+    /// Whether the leader's last advice to this repair worker was to release the volume as soon as it has no work.
+    pub(super) releases_when_done: bool,
     pub(super) reporting: ReportState,
 }
 
@@ -114,6 +116,9 @@ pub(super) struct ReportState {
     pub(super) has_task: bool,
     /// Time since which a repair worker has had no replica to repair.
     pub(super) repaired_since: Option<Time>,
+    /// Whether a repair worker's last report has shown all groups healthy, except for missing replicas. The leader
+    /// keeps the last report after the release, so the worker must not leave an earlier one behind.
+    pub(super) was_settled: bool,
     /// Total number of blocks, as of the last status report, that reads have written back to the replicas. A read
     /// served before the replicas were compared does that so that later reads can't return older data (rule 70).
     pub(super) written_back_blocks: u64,
@@ -175,6 +180,7 @@ impl Attachment {
             held_responses: HeldResponses::default(),
             wants_renewal: false,
             blocks_rollback: false,
+            releases_when_done: false,
             reporting: ReportState {
                 next_at: now,
                 last_at: None,
@@ -182,6 +188,7 @@ impl Attachment {
                 healthy_since: None,
                 has_task: false,
                 repaired_since: None,
+                was_settled: false,
                 written_back_blocks: 0,
             },
         }

@@ -59,9 +59,10 @@ fn mark_of(report: &AttachmentReport) -> u64 {
 
 /// Returns for how long a repair worker has had no replica to repair, or `None` if it has one.
 ///
-/// A worker that came only for a repair waits for missing replicas, until the leader ends its task. One that came to
-/// flatten the volume or to send its snapshot table must not: the leader learns only from the release that this work is
-/// done, and would take the wait for a stall, which delays the volume's next task by minutes.
+/// This decides on the release while the leader has repairs for the worker, or does not respond; otherwise rule RW1
+/// does. A worker that came only for a repair waits for missing replicas, until the leader ends its task. One that came
+/// to flatten the volume or to send its snapshot table must not: the leader learns only from the release that this work
+/// is done, and would take the wait for a stall, which delays the volume's next task by minutes.
 fn repaired_for(attachment: &mut Attachment, now: Time) -> Option<Duration> {
     let lineage = attachment.coordinator.lineage();
     attachment.reporting.has_task |= lineage.flattens || lineage.views.needs_distribution;
@@ -146,6 +147,7 @@ impl ClientCore {
             {
                 report.mark = mark_of(&report);
             }
+            attachment.reporting.was_settled = volume.is_repair && attachment.is_healthy_or_degraded();
             let reporting = &mut attachment.reporting;
             if report.mark == 0 || report.mark != reporting.mark || !self.digests.confirmed.is_some_and(is_recent) {
                 (reporting.last_at, reporting.mark) = (Some(now), report.mark);
@@ -214,8 +216,19 @@ impl ClientCore {
                 if volume.description.id != advice.id {
                     continue;
                 }
+                let is_repair = volume.is_repair;
                 if let Some(attachment) = volume.attachment() {
-                    attachment.refresh.is_wanted |= advice.revision > attachment.revision();
+                    let has_old_settings = advice.revision > attachment.revision();
+                    attachment.refresh.is_wanted |= has_old_settings;
+                    if is_repair {
+                        // New settings or configurations may bring new work, so the worker fetches them first.
+                        attachment.releases_when_done = advice.should_release_when_done
+                            && advice.generation == attachment.coordinator.generation()
+                            && attachment.reporting.was_settled
+                            && !has_old_settings
+                            && !advice.should_refresh;
+                        self.touched.insert(*handle);
+                    }
                     if advice.recovering {
                         attachment.schedule_recovery_report(now);
                     }

@@ -72,10 +72,15 @@ impl ClientCore {
     }
 
     /// Closes a volume that this client holds only for repair as soon as its replicas have identical content, if a
-    /// rollback of the volume is waiting for its release.
+    /// rollback is waiting for its release, or if neither the leader nor the coordinator has work left (rule RW1).
     pub(super) fn check_settled(&mut self, handle: VolumeHandle) {
-        let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
-        if attachment.is_some_and(|attachment| attachment.blocks_rollback && attachment.has_equal_replicas()) {
+        let Some(attachment) = self.volumes.get_mut(&handle).and_then(Volume::attachment) else {
+            return;
+        };
+        let is_done = attachment.releases_when_done
+            && !attachment.coordinator.has_background_work()
+            && attachment.is_healthy_or_degraded();
+        if (attachment.blocks_rollback || is_done) && attachment.has_equal_replicas() {
             self.close(handle);
         }
     }

@@ -250,6 +250,7 @@ impl Bench {
                         let advice = reports.iter().map(|report| super::api::Advice {
                             id: report.id,
                             should_release: false,
+                            should_release_when_done: false,
                             generation: report.generation,
                             should_refresh: false,
                             recovering: false,

@@ -116,9 +116,10 @@ impl Volume {
         self.attachment().map(|attachment| &mut attachment.coordinator)
     }
 
-    /// Returns whether the volume is being closed, or must be closed once its replicas are equal.
+    /// Returns whether the volume is being closed, or its repair worker must close it at the first opportunity.
     pub(super) fn may_close(&self) -> bool {
-        self.closing.is_some() || matches!(&self.phase, Phase::Attached(attachment) if attachment.blocks_rollback)
+        self.closing.is_some()
+            || matches!(&self.phase, Phase::Attached(it) if it.blocks_rollback || it.releases_when_done)
     }
 
     /// Returns the earliest deadline of the volume's timers.

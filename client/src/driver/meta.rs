@@ -502,6 +502,7 @@ impl From<&internal::AttachmentAdvice> for Advice {
         Advice {
             id: VolumeId(advice.volume_id),
             should_release: advice.give_way,
+            should_release_when_done: advice.release_when_done,
             generation: Generation::new(advice.generation).unwrap_or_default(),
             should_refresh: !advice.look.is_empty(),
             recovering: advice.recovering,

@@ -3,7 +3,8 @@
 //! The metadata servers assign volumes to a node in their responses to its heartbeats. The node attaches each volume
 //! with the same coordinator that guests use, and submits no operations. That is enough: attaching makes the members of
 //! each group equal, and the coordinator fills joining members by itself. When all groups have been healthy for a
-//! while, the node releases the volume.
+//! while, the node releases the volume. It does so sooner, and with replicas missing, if the leader has no repair for
+//! it (rule RW1).
 //!
 //! The metadata servers grant such an attachment only if it can't harm a guest. A guest that attaches the volume takes
 //! it over immediately.

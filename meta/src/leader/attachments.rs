@@ -87,7 +87,7 @@ impl Leader {
 /// Builds the response to a client's status `report` on a volume that it has attached. The response tells the client
 /// whether a newer client has taken over the volume, the current revision of the volume's metadata, which replica
 /// groups' configurations to fetch again, and which of its `waits` are over. A client that attached the volume only to
-/// repair it also learns whether it must detach.
+/// repair it also learns when it must detach.
 fn advise(
     cluster: &ClusterView<'_>,
     access: &Access,
@@ -109,7 +109,8 @@ fn advise(
         .get(&volume)
         .filter(|_| cluster.may_access(access, Rpc::ReportAttachments, volume));
     let is_last = known.is_some_and(|known| known.generation == report.generation);
-    let is_wanted = |node| cluster.leader.term.observations.is_repaired_by(volume, node);
+    let observations = &cluster.leader.term.observations;
+    let is_wanted = |node| observations.is_repaired_by(volume, node);
     // The holder must learn a node's new key before it has to reconnect, because meta may be down by then.
     let is_rotating = |device: &DeviceId| cluster.state.is_rotating(device);
     let newer = |index: &GroupIndex, epoch: Epoch| {
@@ -132,6 +133,7 @@ fn advise(
     AttachmentAdvice {
         volume_id: volume.0,
         give_way: report.repair_worker.is_some_and(|node| !is_last || !is_wanted(node)),
+        release_when_done: report.repair_worker.is_some() && observations.has_task_without_repairs(volume),
         look: look.map(|(index, _)| index.0.into()).collect(),
         generation: known.map_or(0, |known| known.generation.get()),
         revision: known.map_or(0, |known| known.revision.0),

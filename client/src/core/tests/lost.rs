@@ -62,6 +62,7 @@ fn no_address_lookup_for_device_outside_all_groups() {
         revision: Revision(0),
         id,
         should_release: false,
+        should_release_when_done: false,
         generation: Default::default(),
         should_refresh: true,
     };

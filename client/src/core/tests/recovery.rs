@@ -116,6 +116,7 @@ impl Bench {
         self.tell(Event::Advice(vec![Advice {
             id,
             should_release: false,
+            should_release_when_done: false,
             generation: Default::default(),
             should_refresh: true,
             recovering: false,

@@ -1,5 +1,7 @@
 //! What meta is told of volumes, and volumes that are only repaired.
 
+use cairn_proto::replication::GroupPhase;
+
 use super::*;
 
 const REPAIRED: VolumeHandle = VolumeHandle(2);
@@ -94,6 +96,7 @@ fn holder_fetches_newer_configuration_when_meta_announces_it() {
         revision: Revision(0),
         id: VolumeId(5),
         should_release: true,
+        should_release_when_done: false,
         generation: Default::default(),
         should_refresh: look,
     };
@@ -179,6 +182,7 @@ fn repair_worker_yields_on_request_and_exits_quietly_when_fenced_or_refused() {
         revision: Revision(0),
         id: VolumeId(5),
         should_release: true,
+        should_release_when_done: false,
         generation: Default::default(),
         should_refresh: false,
     }]));
@@ -219,4 +223,60 @@ fn an_idle_holder_pings_its_devices_only_while_the_leader_does_not_respond() {
     let last = pings(&bench);
     bench.pass(seconds(60));
     assert_eq!(pings(&bench), last);
+}
+
+/// Gives the repair worker the leader's response to its last report.
+pub(super) fn advise(bench: &mut Bench, should_release_when_done: bool, revisions_ahead: u32) {
+    let (_, report) = bench.reports.last().unwrap();
+    let advice = Advice {
+        id: report.id,
+        should_release: false,
+        should_release_when_done,
+        generation: report.generation,
+        should_refresh: false,
+        recovering: false,
+        revision: Revision(report.revision.0 + revisions_ahead),
+        ended_waits: Vec::new(),
+    };
+    bench.tell(Event::Advice(vec![advice]));
+}
+
+#[test]
+fn repair_worker_releases_a_degraded_volume_as_soon_as_the_leader_has_no_repair_for_it() {
+    let mut bench = caring(|bench| {
+        bench.configs[0].in_sync.pop();
+    });
+    bench.pass(seconds(3));
+    advise(&mut bench, false, 0);
+    assert!(!bench.closed, "the leader expects a third replica");
+    advise(&mut bench, true, 1);
+    assert!(!bench.closed, "the new revision may ask for a flatten");
+    advise(&mut bench, true, 0);
+    assert!(bench.closed);
+    let last = bench.asked.last();
+    assert!(
+        matches!(
+            last,
+            Some(MetaCall::Detach {
+                replicas_equal: true,
+                ..
+            })
+        ),
+        "{last:?}"
+    );
+}
+
+#[test]
+fn repair_worker_releases_only_after_it_has_reported_that_its_groups_are_served() {
+    let mut bench = caring(|bench| bench.nodes.get_mut(&device(2)).unwrap().refuses = "Seal");
+    bench.pass(Duration::from_millis(1));
+    let phases = |bench: &Bench| Vec::from_iter(bench.reports.last().unwrap().1.groups.iter().map(|it| it.phase));
+    assert!(!phases(&bench).contains(&GroupPhase::Serving));
+    advise(&mut bench, true, 0);
+    bench.nodes.get_mut(&device(2)).unwrap().refuses = "";
+    bench.pass(seconds(4));
+    assert!(!bench.closed, "the leader would show the first report for ever");
+    assert_eq!(phases(&bench), [GroupPhase::Serving; 2]);
+    advise(&mut bench, true, 0);
+    assert!(bench.closed);
 }

@@ -75,6 +75,23 @@ fn repair_worker_stays_until_devices_have_the_snapshot_table_or_a_rollback_is_pe
 }
 
 #[test]
+fn repair_worker_without_repairs_releases_when_the_devices_have_the_snapshot_table() {
+    let mut bench = Bench::new();
+    bench.commit(Version::end_of(Generation::NONE));
+    bench.nodes.get_mut(&device(3)).unwrap().refuses = "Views";
+    bench.tell(Event::RepairVolume {
+        volume: VolumeHandle(2),
+        description: description(),
+    });
+    bench.pass(Duration::from_secs(3));
+    super::repair::advise(&mut bench, true, 0);
+    assert!(!bench.closed);
+    bench.nodes.get_mut(&device(3)).unwrap().refuses = "";
+    bench.pass(Duration::from_millis(1500));
+    assert_eq!(bench.told(), Some(TableRevision(1)));
+}
+
+#[test]
 fn repair_worker_releases_a_degraded_volume_once_it_has_sent_the_snapshot_table() {
     for needs_distribution in [true, false] {
         let mut bench = Bench::new();

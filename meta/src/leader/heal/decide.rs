@@ -741,6 +741,10 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
     end_cut_off_tasks(state, view, standings, now);
     resume_reachable_repairs(state, view, standings, now);
     renew_tasks(state, view, now);
+    for volume in Vec::from_iter(view.tasks.keys().copied()) {
+        let has_repairs = has_repairs(state, view, standings, volume, now);
+        view.tasks.entry(volume).and_modify(|it| it.has_repairs = has_repairs);
+    }
     let mut load: BTreeMap<NodeId, usize> = BTreeMap::new();
     for task in view.tasks.values() {
         *load.entry(task.node).or_default() += 1;
@@ -779,6 +783,7 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
             generation_seen: state.volumes()[&volume].generation,
             since: now,
             released_at: None,
+            has_repairs: has_repairs(state, view, standings, volume, now),
         };
         view.tasks.insert(volume, task);
     }
@@ -834,8 +839,7 @@ fn repair_rank(
     // Wait for unresponsive members, because a coordinator that started now would have to eject them. A revoked holder,
     // however, must be fenced immediately.
     let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
-    let needs_all = view.is_damaged(id)
-        || view.has_wait_for_holder(id, state, now)
+    let needs_all = has_damage_or_wait(state, view, id, now)
         || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_up(device))));
     let groups = state
         .groups_of(id)
@@ -847,6 +851,19 @@ fn repair_rank(
     groups
         .filter_map(|(_, group)| Some(rank(group, reachable_replicas(volume, group, standings)?)))
         .min()
+}
+
+/// Whether volume `id` has a replica that a repair worker can fill, eject or repair now. A replica that is only missing
+/// is none, as long as no device is up that could take its place.
+fn has_repairs(state: &State, view: &Observations, standings: &AvailabilityMap, id: VolumeId, now: Time) -> bool {
+    let volume = &state.volumes()[&id];
+    let mut groups = state.groups_of(id);
+    has_damage_or_wait(state, view, id, now) || groups.any(|(_, group)| is_actionable(volume, group, standings))
+}
+
+/// Whether volume `id` has damaged blocks, or a wait for a replica that only a holder can end.
+fn has_damage_or_wait(state: &State, view: &Observations, id: VolumeId, now: Time) -> bool {
+    view.is_damaged(id) || view.has_wait_for_holder(id, state, now)
 }
 
 /// Whether a storage node may attach `volume` to repair it without displacing a live user. True if no client has the

@@ -138,6 +138,8 @@ pub(crate) struct Task {
     pub(crate) since: Time,
     /// Time at which this leader noticed that the storage node assigned to repair the volume had detached it.
     pub(crate) released_at: Option<Time>,
+    /// Whether the last round of healing has found a replica that the worker must fill, eject or repair.
+    pub(crate) has_repairs: bool,
 }
 
 /// Heartbeat timestamps of one device, and whether it slows repairs.
@@ -408,6 +410,7 @@ impl Observations {
                 generation_seen: report.generation,
                 since: now,
                 released_at: None,
+                has_repairs: true,
             });
         }
         let before = self.forget_attachment(volume);
@@ -739,6 +742,12 @@ impl Observations {
     /// Whether `node` is assigned to repair `volume`.
     pub fn is_repaired_by(&self, volume: VolumeId, node: NodeId) -> bool {
         self.tasks.get(&volume).is_some_and(|task| task.node == node)
+    }
+
+    /// Returns whether `volume` has a repair worker only for work that needs no further replica: making the in-sync
+    /// replicas equal, fencing a holder, sending the snapshot table, taking a snapshot, or flattening (rule RW1).
+    pub fn has_task_without_repairs(&self, volume: VolumeId) -> bool {
+        self.tasks.get(&volume).is_some_and(|task| !task.has_repairs)
     }
 }
 

@@ -111,3 +111,23 @@ fn revoked_holder_gets_a_repair_worker_to_fence_it_even_with_a_replica_offline()
     story.pass(PAUSE + 2);
     assert!(story.keeper().is_some());
 }
+
+#[test]
+fn repair_worker_of_a_degraded_volume_has_repairs_only_while_the_missing_member_is_up() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    story.dies(3);
+    story.pass_with(None, 6);
+    story.configure(&[1, 2], &[]);
+    story.detach(false);
+    story.pass(PAUSE + 1);
+    assert!(story.view.has_task_without_repairs(VolumeId(1)));
+    story.attach(8, true);
+    story.pass_with(Some(1), 2);
+    assert!(story.view.has_task_without_repairs(VolumeId(1)));
+
+    story.alive.push(3);
+    story.pass_with(Some(1), 2);
+    assert_eq!(story.keeper(), Some(NodeId(1)));
+    assert!(!story.view.has_task_without_repairs(VolumeId(1)));
+}

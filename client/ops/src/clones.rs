@@ -6,7 +6,7 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::{MetaClient, admin};
 use cairn_proto::units::ByteSize;
 
-use crate::limits::{FLATTEN_STALL_BOUND, JOB_POLL_INTERVAL};
+use crate::limits::{FLATTEN_NOTICE_AFTER, FLATTEN_STALL_BOUND, JOB_POLL_INTERVAL};
 use crate::transfer::Session;
 use crate::volumes::{failed, look_up};
 use crate::{Failure, FailureKind, Ops};
@@ -57,6 +57,7 @@ pub(crate) async fn follow(
     let mut held = None;
     let mut reached = 0;
     let mut moved = Instant::now();
+    let mut announced = String::new();
     loop {
         let response = ops
             .meta
@@ -91,6 +92,13 @@ pub(crate) async fn follow(
             );
             return Err(Failure::new(FailureKind::Unreachable, what)
                 .hint("The cluster keeps retrying. Check `cairn status` for missing, full or damaged devices."));
+        } else if moved.elapsed() > FLATTEN_NOTICE_AFTER && ![announced.as_str(), ""].contains(&&*response.waiting_for)
+        {
+            announced = response.waiting_for;
+            ops.notify(format!(
+                "volume `{}` is usable, and its flattening is waiting for {announced}",
+                volume.name
+            ));
         }
         meter.set_position(response.flattened_bytes);
         tokio::time::sleep(JOB_POLL_INTERVAL).await;

@@ -25,6 +25,9 @@ pub(crate) const COPY_IO_BOUND: Duration = Duration::from_secs(120);
 /// Time after which a command stops waiting for a flatten (the copy of an origin snapshot's data into its clone) that
 /// makes no progress.
 pub(crate) const FLATTEN_STALL_BOUND: Duration = Duration::from_secs(600);
+/// Time without progress after which a command says what its flatten is waiting for. A shorter wait is normal: the
+/// leader assigns the work once a second, and the node learns of it with its next heartbeat.
+pub(crate) const FLATTEN_NOTICE_AFTER: Duration = Duration::from_secs(3);
 /// Time after which a copy's temporary snapshot expires, if the command has not deleted it.
 pub(crate) const COPY_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum number of extents (contiguous ranges of clusters) of a disk image that are kept in memory, at 24 bytes each.

@@ -155,15 +155,16 @@ mod tests {
     #[test]
     fn running_repairs_are_bounded_and_survive_omission_from_the_task_list() {
         let mut plan = Plan::default();
-        let tasks: Vec<Task> = (1..=4).map(|volume| task(volume, 1)).collect();
-        plan.update(at(0), &tasks);
+        let tasks: Vec<Task> = (1..=HELD_MAX as u64 + 1).map(|volume| task(volume, 1)).collect();
+        plan.update(at(0), &tasks[..HELD_MAX]);
         let begun: Vec<_> = std::iter::from_fn(|| plan.begin(at(0))).collect();
         assert_eq!(begun.len(), HELD_MAX);
         plan.update(at(1), &[]);
         plan.update(at(2), &tasks[..1]);
         assert_eq!(plan.begin(at(2)), None, "it is under way");
+        plan.update(at(2), &tasks[1..]);
+        assert_eq!(plan.begin(at(2)), None, "all slots are taken");
         plan.ended(at(3), begun[0], Some(generation(2)));
-        plan.update(at(4), &tasks);
         assert!(plan.begin(at(4)).is_some_and(|next| !begun.contains(&next)));
     }
 }

@@ -52,6 +52,14 @@ pub fn flattened_bytes(cluster: &ClusterView<'_>, id: VolumeId) -> u64 {
     cluster.leader.observations().flattened_bytes(id)
 }
 
+/// Returns what the flattening of clone `id` is waiting for, or `None` if nothing is known to hold it up.
+pub fn flatten_obstacle(cluster: &ClusterView<'_>, id: VolumeId) -> Option<&'static str> {
+    cluster
+        .leader
+        .observations()
+        .flatten_obstacle(cluster.state, id, cluster.now)
+}
+
 impl ClusterView<'_> {
     /// Returns the first `count` keys of `listing`, starting at `from`, that the caller may see.
     pub fn listed<K: Ord + Clone>(

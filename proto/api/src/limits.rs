@@ -30,6 +30,10 @@ pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 /// Maximum number of volumes that one node repairs concurrently.
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
+/// Maximum number of clones that one node flattens concurrently, besides its repairs and urgent tasks.
+pub const FLATTENS_PER_NODE_MAX: usize = 1;
+/// Maximum number of volumes that one node holds as a repair worker, for tasks of all kinds.
+pub const TASKS_PER_NODE_MAX: usize = URGENT_TASKS_PER_NODE_MAX + FLATTENS_PER_NODE_MAX;
 /// Maximum interval in milliseconds between two messages from the leader on a `Watch` stream, on which it pushes
 /// updates to clients.
 pub const WATCH_INTERVAL_MS: u64 = 1000;

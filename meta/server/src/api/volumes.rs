@@ -242,9 +242,14 @@ async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result
         if volume.history.origin.is_some() && !is_under_way {
             cluster.state.check_space(id, FLATTEN_FREE_PERCENT_MIN)?;
         }
-        Ok((to_volume(id, volume), queries::volumes::flattened_bytes(cluster, id)))
+        let flattened_bytes = queries::volumes::flattened_bytes(cluster, id);
+        Ok((
+            to_volume(id, volume),
+            flattened_bytes,
+            queries::volumes::flatten_obstacle(cluster, id),
+        ))
     });
-    let (mut volume, flattened_bytes) = read.await?;
+    let (mut volume, flattened_bytes, obstacle) = read.await?;
     if volume.origin.is_some() && !volume.flatten {
         volume = change_volume(
             &call,
@@ -257,6 +262,7 @@ async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result
     Ok(FlattenVolumeResponse {
         volume: Some(volume),
         flattened_bytes,
+        waiting_for: obstacle.unwrap_or_default().to_string(),
     })
 }
 

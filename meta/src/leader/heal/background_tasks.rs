@@ -10,33 +10,12 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::decide::{AvailabilityMap, reachable_replicas};
+use super::decide::{AvailabilityMap, HealSettings, reachable_replicas};
 use super::observations::Observations;
-use crate::limits::{
-    FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS, REPAIRS_PER_NODE_MAX, URGENT_TASKS_PER_NODE_MAX,
-};
+use super::task_slots::Rank;
+use crate::limits::{FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS};
 use crate::state::Refusal;
-
-use crate::state::model::{State, Volume};
-
-/// Highest priority in the queue of volumes that wait for a storage node to repair them; lower values go first. An
-/// ordinary repair gets a value between `URGENT` and `TABLE_SYNC_RANK`, according to its number of reachable replicas.
-const URGENT: usize = 0;
-const TABLE_SYNC_RANK: usize = usize::MAX - 1;
-const FLATTENING: usize = usize::MAX;
-/// Priority of a volume that waits for a storage node to move one of its replicas for capacity balancing. Tasks of this
-/// lowest priority go only to idle nodes, so that each node keeps capacity for a repair.
-pub(super) const BALANCING: usize = FLATTENING;
-
-/// Returns the per-node concurrency limit for background tasks, such as repairs, of priority `rank`: a storage node is
-/// assigned such a task only while its total number of tasks is below the limit.
-pub(super) fn task_limit(rank: usize) -> usize {
-    match rank {
-        URGENT => URGENT_TASKS_PER_NODE_MAX,
-        FLATTENING => 1,
-        _ => REPAIRS_PER_NODE_MAX,
-    }
-}
+use crate::state::model::{Group, State, Volume};
 
 /// The leader's in-memory state for the work other than repairs that it assigns to storage nodes, such as copying the
 /// remaining data of a clone's parent snapshot into the clone.
@@ -72,17 +51,18 @@ impl BackgroundTasks {
     }
 
     /// Adds to `needy` each of `volumes` that a storage node must attach for background work other than a repair, such
-    /// as copying a clone's parent data into the clone. The value in `needy` is the volume's priority; lower goes
-    /// first.
+    /// as copying a clone's parent data into the clone. Returns the clones that can be flattened, which may have a
+    /// more urgent rank in `needy`.
     pub(super) fn add_to(
         &mut self,
-        needy: &mut BTreeMap<VolumeId, usize>,
+        needy: &mut BTreeMap<VolumeId, Rank>,
         volumes: &BTreeSet<VolumeId>,
         state: &State,
         standings: &AvailabilityMap,
         now: Time,
         planted: Planted,
-    ) {
+    ) -> Vec<VolumeId> {
+        let mut flattens = Vec::new();
         self.requested.retain(|_, until| *until > now);
         self.backoff.retain(|_, until| *until > now);
         self.flattened
@@ -91,37 +71,48 @@ impl BackgroundTasks {
             let Some(rank) = self.rank(state, id, volume, planted) else {
                 continue;
             };
-            // A repair worker ejects unresponsive members, which is acceptable only if a request is waiting.
+            // A repair worker ejects unresponsive members, which is acceptable only if somebody has asked for its
+            // work.
             let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
-                URGENT => reachable_replicas(volume, group, standings).is_some(),
-                _ => group.in_sync.iter().all(|device| standings.is_up(device)),
+                Rank::Urgent => reachable_replicas(volume, group, standings).is_some(),
+                Rank::Flatten => can_write(volume, group, standings),
+                Rank::Repair(_) | Rank::TableSync | Rank::Balancing => {
+                    group.in_sync.iter().all(|device| standings.is_up(device))
+                }
             });
             if is_possible {
                 let known = needy.entry(*id).or_insert(rank);
                 *known = rank.min(*known);
+                flattens.extend((rank == Rank::Flatten).then_some(*id));
             }
         }
+        flattens
     }
 
-    pub(super) fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
+    pub(super) fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<Rank> {
         let is_untold = volume.history.is_table_pending() && !planted.is(Planted::LeftUntold);
         // Urgent because guests wait until an import is undone. An importer that is still alive keeps its volume.
         let is_to_undo = volume.history.import.is_some() && !volume.replicas_equal;
         if volume.is_evicted() || is_to_undo || (self.is_requested(id) && (is_untold || !volume.replicas_equal)) {
-            Some(URGENT)
-        } else if !volume.is_at_rest() || self.backoff.contains_key(id) {
-            // A volume whose replicas may differ gets a repair worker anyway.
+            Some(Rank::Urgent)
+        } else if self.backoff.contains_key(id) {
             None
         } else if volume.history.flatten
             && volume.key.is_none()
             && !state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full)
             && state.check_space(*id, FLATTEN_FREE_PERCENT_MIN).is_ok()
         {
-            Some(FLATTENING)
+            Some(Rank::Flatten)
         } else {
-            is_untold.then_some(TABLE_SYNC_RANK)
+            // A volume whose replicas may differ gets a repair worker anyway.
+            (is_untold && volume.is_at_rest()).then_some(Rank::TableSync)
         }
     }
+}
+
+/// Whether a new holder of `volume` could write to `group`, if it ejected the members that are not up.
+fn can_write(volume: &Volume, group: &Group, standings: &AvailabilityMap) -> bool {
+    reachable_replicas(volume, group, standings).is_some_and(|replicas| replicas >= volume.quorums().in_sync_min())
 }
 
 impl Observations {
@@ -171,6 +162,32 @@ impl Observations {
     pub fn record_flatten_progress(&mut self, volume: VolumeId, bytes: u64, now: Time) {
         if self.flattened_bytes(volume) != bytes {
             self.background_tasks.flattened.insert(volume, (bytes, now));
+        }
+    }
+
+    /// Returns what the flattening of clone `id` is waiting for, as the end of a sentence that begins with "waiting
+    /// for". Returns `None` if nothing that the leader knows of holds it up.
+    pub fn flatten_obstacle(&self, state: &State, id: VolumeId, now: Time) -> Option<&'static str> {
+        let volume = state.volumes().get(&id).filter(|it| it.history.flatten)?;
+        let standings = AvailabilityMap::new(state, self, now, &HealSettings::of(state));
+        let is_paused = self.paused.get(&id).is_some_and(|(until, _)| *until > now);
+        if !state
+            .groups_of(id)
+            .all(|(_, group)| can_write(volume, group, &standings))
+        {
+            Some("more of its replicas to come online: see `cairn status`")
+        } else if state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full) {
+            Some("its tenant to get below its quota")
+        } else if self.tasks.contains_key(&id) || self.is_held(id, state, now) {
+            None
+        } else if volume.is_held_for_guest() && self.displaceable(id, state, now).is_none() {
+            Some("its client, which is not responding: a storage node takes over when it counts as dead")
+        } else if volume.key.is_some() {
+            Some("a guest to attach it, because storage nodes have no keys")
+        } else if is_paused || self.background_tasks.backoff.contains_key(&id) {
+            Some("its next attempt, because the last one made no progress: see `cairn status`")
+        } else {
+            Some("a storage node, because each flattens one clone at a time")
         }
     }
 

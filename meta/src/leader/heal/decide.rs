@@ -15,14 +15,14 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::absence::absence_updates;
-use super::background_tasks::{BALANCING, task_limit};
 use super::balance::balance;
 use super::late_replicas::{is_awaited, is_former_member, may_return, move_back, stays_listed};
 use super::moves::{moves, usable};
 use super::observations::{Observations, Task};
+use super::task_slots::{Rank, TaskLoad};
 use crate::limits::{
     NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, SURVEY_VOLUMES_MAX, SWEEP_MAX,
-    TASKS_PER_PLACE_MAX, UNEQUAL_REPLICAS_PAUSE_MS,
+    UNEQUAL_REPLICAS_PAUSE_MS,
 };
 use crate::state::command::AddReplica;
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
@@ -718,7 +718,9 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
     let mut needy = volumes_needing_worker(state, view, standings, &volumes, now);
     if state.self_checks_enabled() && state.volumes().len() <= SWEEP_MAX {
         for (id, volume) in state.volumes().iter().filter(|(id, _)| !volumes.contains(id)) {
-            let has_background_task = view.background_tasks.rank(state, id, volume, view.planted).is_some();
+            // A held clone is flattened by its holder, and is visited once that has fallen silent.
+            let rank = view.background_tasks.rank(state, id, volume, view.planted);
+            let has_background_task = rank.is_some_and(|rank| rank != Rank::Flatten || volume.holder.is_none());
             assert!(
                 !has_background_task && !view.needs_equal_replicas(*id, state, now),
                 "healing overlooks volume {id}"
@@ -734,7 +736,8 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
             view.paused.remove(&volume);
         }
     }
-    view.background_tasks
+    let flattens = view
+        .background_tasks
         .add_to(&mut needy, &volumes, state, standings, now, view.planted);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
     end_tasks(state, view, &needy, now);
@@ -745,9 +748,11 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
         let has_repairs = has_repairs(state, view, standings, volume, now);
         view.tasks.entry(volume).and_modify(|it| it.has_repairs = has_repairs);
     }
-    let mut load: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut loads: BTreeMap<NodeId, TaskLoad> = BTreeMap::new();
+    let mut cluster_load = TaskLoad::default();
     for task in view.tasks.values() {
-        *load.entry(task.node).or_default() += 1;
+        loads.entry(task.node).or_default().add(task.is_flatten);
+        cluster_load.add(task.is_flatten);
     }
     let is_free = |volume: &VolumeId, view: &Observations| {
         let paused = view.paused.get(volume).is_some_and(|(until, _)| *until > now);
@@ -755,15 +760,18 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
             && !view.tasks.contains_key(volume)
             && may_be_repaired(state, view, *volume, now)
     };
-    let mut order: Vec<(usize, VolumeId)> = needy.into_iter().map(|(volume, copies)| (copies, volume)).collect();
+    let mut order: Vec<(Rank, VolumeId)> = needy.into_iter().map(|(volume, rank)| (rank, volume)).collect();
+    // A clone that needs a repair too takes whichever slot is free.
+    order.extend(flattens.into_iter().map(|volume| (Rank::Flatten, volume)));
     order.sort_unstable();
+    order.dedup();
     for (rank, volume) in order {
         if !is_free(&volume, view) {
             continue;
         }
         // Prefer the node that is already repairing the volume, perhaps for an earlier leader.
         let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
-        let mut able = match view.tasks.len() < task_limit(rank) * TASKS_PER_PLACE_MAX {
+        let mut able = match cluster_load.cluster_admits(rank) {
             true => eligible_nodes(state, view, standings, volume, now),
             false => BTreeSet::new(),
         };
@@ -771,19 +779,23 @@ fn assign(state: &State, view: &mut Observations, standings: &AvailabilityMap, n
         let unreachable = |node: &NodeId| view.unreachable_from(state, *node, volume);
         let fewest_unreachable = able.iter().map(unreachable).min();
         able.retain(|node| Some(unreachable(node)) == fewest_unreachable);
-        able.retain(|node| load.get(node).copied().unwrap_or(0) < task_limit(rank) || at_work == Some(*node));
-        let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
+        let load = |node: &NodeId| loads.get(node).copied().unwrap_or_default();
+        able.retain(|node| load(node).node_admits(rank) || at_work == Some(*node));
+        let best = |node: &NodeId| (at_work != Some(*node), load(node).total(), *node);
         let Some(node) = able.into_iter().min_by_key(best) else {
             view.backlog.waiting.push(volume);
             continue;
         };
-        *load.entry(node).or_default() += 1;
+        let is_flatten = rank == Rank::Flatten;
+        loads.entry(node).or_default().add(is_flatten);
+        cluster_load.add(is_flatten);
         let task = Task {
             node,
             generation_seen: state.volumes()[&volume].generation,
             since: now,
             released_at: None,
             has_repairs: has_repairs(state, view, standings, volume, now),
+            is_flatten,
         };
         view.tasks.insert(volume, task);
     }
@@ -807,14 +819,14 @@ pub(super) fn reachable_replicas(volume: &Volume, group: &Group, standings: &Ava
 }
 
 /// Returns the volumes that a storage node should attach and repair, among `volumes` and the volumes of the groups that
-/// this healing round inspects. Each comes with its priority from [`repair_rank`]; lower is more urgent.
+/// this healing round inspects. Each comes with its [`repair_rank`].
 fn volumes_needing_worker(
     state: &State,
     view: &Observations,
     standings: &AvailabilityMap,
     volumes: &BTreeSet<VolumeId>,
     now: Time,
-) -> BTreeMap<VolumeId, usize> {
+) -> BTreeMap<VolumeId, Rank> {
     let actionable = state
         .resolve(standings.troubled(state))
         .filter(|(_, volume, group)| is_actionable(volume, group, standings));
@@ -824,16 +836,15 @@ fn volumes_needing_worker(
         .collect()
 }
 
-/// Returns the priority with which volume `id` should be repaired: the number of reachable replicas in its worst
-/// repairable group, so lower is more urgent. A volume with only balancing moves ranks last. `None` if there is no
-/// work.
+/// Returns the rank with which volume `id` should be repaired, which is that of its worst repairable group. `None` if
+/// there is no work.
 fn repair_rank(
     state: &State,
     view: &Observations,
     standings: &AvailabilityMap,
     id: VolumeId,
     now: Time,
-) -> Option<usize> {
+) -> Option<Rank> {
     let volume = state.volumes().get(&id)?;
     let is_unequal = !view.has_reporting_guest(id, volume, state, now) && view.needs_equal_replicas(id, state, now);
     // Wait for unresponsive members, because a coordinator that started now would have to eject them. A revoked holder,
@@ -845,8 +856,8 @@ fn repair_rank(
         .groups_of(id)
         .filter(|(_, group)| needs_all || is_actionable(volume, group, standings));
     let rank = |group: &Group, replicas: usize| match group.optional_move() {
-        Some(_) if replicas >= volume.replicas.into() && !view.is_damaged(id) => BALANCING,
-        _ => replicas,
+        Some(_) if replicas >= volume.replicas.into() && !view.is_damaged(id) => Rank::Balancing,
+        _ => Rank::Repair(replicas),
     };
     groups
         .filter_map(|(_, group)| Some(rank(group, reachable_replicas(volume, group, standings)?)))
@@ -879,7 +890,7 @@ fn may_be_repaired(state: &State, view: &Observations, volume: VolumeId, now: Ti
 }
 
 /// Removes repair tasks that are done, were taken over by another client, have lost their node, or make no progress.
-fn end_tasks(state: &State, view: &mut Observations, needy: &BTreeMap<VolumeId, usize>, now: Time) {
+fn end_tasks(state: &State, view: &mut Observations, needy: &BTreeMap<VolumeId, Rank>, now: Time) {
     let mut stuck = Vec::new();
     for (volume, task) in &view.tasks {
         let (moved, compares) = view.progress(*volume).unwrap_or((task.since, false));

@@ -22,6 +22,7 @@ mod rejoins;
 pub(crate) mod replica_waits;
 mod stalls;
 pub(crate) mod survivors;
+mod task_slots;
 #[cfg(test)]
 mod tests;
 mod verifications;

@@ -140,6 +140,8 @@ pub(crate) struct Task {
     pub(crate) released_at: Option<Time>,
     /// Whether the last round of healing has found a replica that the worker must fill, eject or repair.
     pub(crate) has_repairs: bool,
+    /// Whether the task uses one of its node's slots for flattening. It keeps the slot that it was assigned.
+    pub(crate) is_flatten: bool,
 }
 
 /// Heartbeat timestamps of one device, and whether it slows repairs.
@@ -411,6 +413,7 @@ impl Observations {
                 since: now,
                 released_at: None,
                 has_repairs: true,
+                is_flatten: state.volumes()[&volume].history.flatten,
             });
         }
         let before = self.forget_attachment(volume);

@@ -403,18 +403,12 @@ fn forced_rollback_reissues_the_repair_task_if_a_guest_displaced_the_worker() {
 }
 
 #[test]
-fn table_update_and_flatten_wait_for_absent_member_unless_there_is_a_reader() {
+fn table_update_waits_for_absent_member_unless_there_is_a_reader() {
     let mut story = Story::new(&[]);
     story.fixture.release(V, true);
     story.alive = 2;
     story.pass(6);
-    let snapshot = story.fixture.take(V, "s");
-    for (name, kek) in [("plain", None), ("secret", Some("k".to_string()))] {
-        let mut command = clone(V, snapshot, name);
-        command.volume.settings.kek = kek;
-        story.fixture.apply(command).unwrap();
-        story.fixture.apply(FlattenVolume { volume: by_name(name) }).unwrap();
-    }
+    story.fixture.take(V, "s");
     story.pass(1);
     assert!(story.view.tasks.is_empty());
     story.view.record_reader(&story.fixture.0, V, story.now);
@@ -425,7 +419,91 @@ fn table_update_and_flatten_wait_for_absent_member_unless_there_is_a_reader() {
     story.fixture.take(W, "s");
     story.alive = 3;
     story.pass(1);
-    assert!(story.view.tasks.keys().eq(&[W, VolumeId(3)]));
+    assert!(story.view.tasks.keys().eq(&[W]));
+}
+
+/// Creates `count` clones of a new snapshot of `v`, whose guest has left, and asks for them to be flattened.
+fn flatten_clones(story: &mut Story, count: usize, kek: Option<&str>) -> Vec<VolumeId> {
+    story.fixture.release(V, true);
+    let snapshot = story.fixture.take(V, "s");
+    let flatten = |number| {
+        let name = format!("clone-{number}");
+        let mut command = clone(V, snapshot, &name);
+        command.volume.settings.kek = kek.map(str::to_string);
+        story.fixture.apply(command).unwrap();
+        story.fixture.apply(FlattenVolume { volume: by_name(&name) }).unwrap();
+        story.fixture.0.find(&by_name(&name)).unwrap().0
+    };
+    (0..count).map(flatten).collect()
+}
+
+fn obstacle(story: &Story, id: VolumeId) -> &'static str {
+    story
+        .view
+        .flatten_obstacle(&story.fixture.0, id, story.now)
+        .unwrap_or_default()
+}
+
+#[test]
+fn flatten_needs_a_write_quorum_but_not_all_replicas() {
+    for are_replicas_equal in [true, false] {
+        let mut story = Story::new(&[]);
+        story.alive = 1;
+        story.pass(6);
+        let id = flatten_clones(&mut story, 1, None)[0];
+        story.fixture.apply(attach("clone-0", 3, false)).unwrap();
+        story.fixture.release(id, are_replicas_equal);
+        story.pass(10);
+        assert!(!story.view.tasks.contains_key(&id));
+        assert!(obstacle(&story, id).contains("replicas to come online"));
+        story.alive = 2;
+        story.pass(1);
+        assert!(story.view.tasks.contains_key(&id), "{are_replicas_equal}");
+        assert_eq!(obstacle(&story, id), "");
+    }
+}
+
+#[test]
+fn clone_whose_guest_died_with_a_node_is_flattened_once_the_guest_counts_as_dead() {
+    let mut story = Story::new(&[]);
+    let id = flatten_clones(&mut story, 1, None)[0];
+    story.fixture.apply(attach("clone-0", 3, false)).unwrap();
+    story.alive = 2;
+    story.pass(HOLDER_SILENCE_MS / 1000 - 5);
+    assert!(!story.view.tasks.contains_key(&id));
+    assert!(obstacle(&story, id).contains("not responding"));
+    story.pass(10);
+    assert!(story.view.tasks.contains_key(&id));
+}
+
+#[test]
+fn encrypted_clone_gets_no_repair_worker_for_its_flatten() {
+    let mut story = Story::new(&[]);
+    let id = flatten_clones(&mut story, 1, Some("k"))[0];
+    story.pass(10);
+    assert!(!story.view.tasks.contains_key(&id));
+    assert!(obstacle(&story, id).contains("no keys"));
+}
+
+#[test]
+fn flattens_and_repairs_do_not_take_the_slots_of_each_other() {
+    let mut story = Story::new(&[]);
+    let unequal = Vec::from_iter((3..12).map(VolumeId));
+    for id in &unequal {
+        story.fixture.apply(create(&id.to_string(), GIB)).unwrap();
+        story.fixture.apply(attach(&id.to_string(), 1, false)).unwrap();
+        story.fixture.release(*id, false);
+    }
+    story.pass(6);
+    let clones = flatten_clones(&mut story, 4, None);
+    // This clone ranks as a repair too.
+    story.fixture.apply(attach("clone-0", 3, false)).unwrap();
+    story.fixture.release(clones[0], false);
+    story.view.record_reader(&story.fixture.0, V, story.now);
+    story.pass(6);
+    let assigned = |ids: &[VolumeId]| ids.iter().filter(|id| story.view.tasks.contains_key(id)).count();
+    assert_eq!([assigned(&unequal), assigned(&clones), assigned(&[V])], [6, 3, 1]);
+    assert!(obstacle(&story, clones[3]).contains("one clone at a time"));
 }
 
 #[test]

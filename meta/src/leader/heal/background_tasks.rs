@@ -13,7 +13,7 @@ use cairn_proto::time::Time;
 use super::decide::{AvailabilityMap, HealSettings, reachable_replicas};
 use super::observations::Observations;
 use super::task_slots::Rank;
-use crate::limits::{FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS};
+use crate::limits::{FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, NEARLY_FULL_PERCENT, REPAIR_PAUSE_MS};
 use crate::state::Refusal;
 use crate::state::model::{Group, State, Volume};
 
@@ -71,11 +71,13 @@ impl BackgroundTasks {
             let Some(rank) = self.rank(state, id, volume, planted) else {
                 continue;
             };
-            // A repair worker ejects unresponsive members, which is acceptable only if somebody has asked for its
-            // work.
+            // A repair worker ejects unresponsive members, which is acceptable only if somebody waits for its work
+            // (rule RW3).
+            let is_space_wanted = rank == Rank::TableSync && is_short_of_space(state, *id, volume);
             let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
                 Rank::Urgent => reachable_replicas(volume, group, standings).is_some(),
                 Rank::Flatten => can_write(volume, group, standings),
+                Rank::TableSync if is_space_wanted => can_write(volume, group, standings),
                 Rank::Repair(_) | Rank::TableSync | Rank::Balancing => {
                     group.in_sync.iter().all(|device| standings.is_up(device))
                 }
@@ -108,6 +110,14 @@ impl BackgroundTasks {
             (is_untold && volume.is_at_rest()).then_some(Rank::TableSync)
         }
     }
+}
+
+/// Whether a device of `volume` is nearly full, or its tenant has reached its quota. Devices free the space of a
+/// deleted snapshot only when they get the new table.
+fn is_short_of_space(state: &State, id: VolumeId, volume: &Volume) -> bool {
+    let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
+    members.any(|device| state.devices()[device].used_percent() >= NEARLY_FULL_PERCENT)
+        || state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full)
 }
 
 /// Whether a new holder of `volume` could write to `group`, if it ejected the members that are not up.

@@ -685,8 +685,11 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &AvailabilityMap) ->
     if has_surplus && group.in_sync.iter().all(|device| standings.is_up(device)) {
         return true;
     }
-    // A lost member must be ejected before a spare can replace it.
-    group.in_sync.len() > volume.quorums().in_sync_min() && group.in_sync.iter().any(|device| standings.is_lost(device))
+    // A lost member must be ejected before a spare can replace it. A lowering waits until all members are verified, so
+    // it needs the ejection of one that is only down as well (rule RW3).
+    let awaits_verification = volume.replica_change.is_some_and(|it| it.verification.is_some());
+    let must_leave = |device| standings.is_lost(device) || (awaits_verification && !standings.is_up(device));
+    group.in_sync.len() > volume.quorums().in_sync_min() && group.in_sync.iter().any(must_leave)
 }
 
 /// Returns the repair urgency of group `id` as its number of reachable replicas; fewer is more urgent. `None` unless

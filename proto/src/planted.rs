@@ -600,6 +600,8 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// Planted bug: when a detached volume's devices lack its current table of snapshots, no storage node is assigned
     /// to deliver the table.
     LeftUntold = ("left-untold", "meta"),
+    /// Planted bug: a repair worker waits for missing replicas, although none can be filled (rule RW1).
+    WorkerAwaitsMissing = ("worker-awaits-missing", "workers"),
     /// Planted bug: the metadata service confirms that a snapshot is complete on the report of a single replica (rule
     /// T2).
     ConfirmedByOne = ("confirmed-by-one", "meta"),

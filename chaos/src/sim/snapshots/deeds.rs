@@ -227,12 +227,17 @@ impl World {
         let at = self.any_snapshot(|it| !it.may_vanish).filter(|_| is_allowed)?;
         // Sometimes make the clone much larger than its origin, so that it has a different layout of groups.
         let more_bytes = *self.users.rng.pick(&[0, 0, 2 * BYTES_PER_GROUP]);
+        Some(self.clone_snapshot(at, more_bytes))
+    }
+
+    /// Requests a clone of at least `min_bytes` from the snapshot with index `at` in `Users::taken`.
+    pub(super) fn clone_snapshot(&mut self, at: usize, min_bytes: u64) -> Result<(), Violation> {
         let Taken { volume: id, layer, .. } = self.users.taken[at];
         let source = self.record_of(id).expect("it has a living snapshot");
         let size_bytes = source
             .extent_bytes()
             .max(source.history.snapshots[&layer].size_bytes)
-            .max(more_bytes);
+            .max(min_bytes);
         let volume = CreateVolume {
             force: true,
             name: format!("clone-{}", self.users.requests.len()),
@@ -249,18 +254,8 @@ impl World {
             unresponsive: self.gone_devices(),
             identity: IdentitySource::Fresh,
         };
-        Some(
-            self.order(
-                Order::Command(
-                    CloneVolume {
-                        source: (id, layer),
-                        volume,
-                    }
-                    .into(),
-                ),
-                vec![at],
-            ),
-        )
+        let source = (id, layer);
+        self.order(Order::Command(CloneVolume { source, volume }.into()), vec![at])
     }
 
     fn flatten_one(&mut self) -> Option<Result<(), Violation>> {

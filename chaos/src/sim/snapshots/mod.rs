@@ -7,6 +7,8 @@
 mod closing;
 mod copies;
 mod deeds;
+#[cfg(test)]
+mod degraded_tests;
 mod hosts;
 mod locks;
 mod readers;

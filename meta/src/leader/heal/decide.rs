@@ -872,7 +872,9 @@ fn repair_rank(
 fn has_repairs(state: &State, view: &Observations, standings: &AvailabilityMap, id: VolumeId, now: Time) -> bool {
     let volume = &state.volumes()[&id];
     let mut groups = state.groups_of(id);
-    has_damage_or_wait(state, view, id, now) || groups.any(|(_, group)| is_actionable(volume, group, standings))
+    has_damage_or_wait(state, view, id, now)
+        || groups.any(|(_, group)| is_actionable(volume, group, standings))
+        || view.planted.is(Planted::WorkerAwaitsMissing)
 }
 
 /// Whether volume `id` has damaged blocks, or a wait for a replica that only a holder can end.

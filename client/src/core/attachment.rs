@@ -14,6 +14,7 @@ use super::api::{
     MetaRequestId, MetaResponse, Notice, SizedDescriptor, VolumeHandle,
 };
 use super::backoff::Backoff;
+use super::held_responses::HeldResponses;
 use super::keys::Capabilities;
 use super::limits::GRANT_TIMEOUT;
 use super::phase::{Attachment, PendingAttach, Phase, Requester};
@@ -203,6 +204,7 @@ impl ClientCore {
         let settings = volume.settings();
         let lineage = volume.feasible(lineage);
         let seen_commits = std::mem::take(&mut volume.seen_commits);
+        let held_responses = HeldResponses::new(grant.generation, &groups);
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
             Err(why) => {
@@ -216,7 +218,7 @@ impl ClientCore {
         coordinator.handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
         let size = ByteSize(self.volumes[&handle].layer.size());
         let capabilities = Capabilities::new(grant.capability, described.size, size);
-        let mut attachment = Box::new(Attachment::new(now, coordinator, capabilities));
+        let mut attachment = Box::new(Attachment::new(now, coordinator, capabilities, held_responses));
         for device in &attachment.devices {
             let device = self.devices.entry(*device).or_insert_with(|| Device::new(*device, now));
             // The volume needs this device, so skip the backoff.

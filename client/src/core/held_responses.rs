@@ -8,12 +8,12 @@
 //!
 //! A device that has lost commits is held back too, because it may have lost the seal of a newer holder (rule FD4).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::coverage::{self, Mark};
-use cairn_proto::ids::{DeviceId, GroupIndex};
+use cairn_proto::ids::{DeviceId, Generation, GroupIndex, Version};
 use cairn_proto::message::{FailureKind, Message};
-use cairn_proto::replication::Event;
+use cairn_proto::replication::{Event, GroupConfig};
 
 /// Buffer for responses from devices that report a replica as missing. They are held back until the metadata servers
 /// confirm that the volume still exists, so that a deleted volume is not mistaken for a lost replica. The volume's
@@ -25,6 +25,9 @@ pub(super) struct HeldResponses {
     /// Replicas that their device has confirmed with a `Joined` response since this client attached the volume. If such
     /// a replica is later reported as newly created, the device has lost it in between.
     seen: BTreeSet<(DeviceId, GroupIndex)>,
+    /// The in-sync replicas that earlier holders may have written to, until their first `Joined` response. The value
+    /// says whether a connection has ended meanwhile, and may have taken such a response with it.
+    inherited: BTreeMap<(DeviceId, GroupIndex), bool>,
 }
 
 /// The decision whether to deliver a device's response or to hold it back.
@@ -38,6 +41,17 @@ pub(super) enum Verdict {
 }
 
 impl HeldResponses {
+    /// Creates the buffer for an attachment that was granted with `generation` and `groups`.
+    pub(super) fn new(generation: Generation, groups: &[GroupConfig]) -> HeldResponses {
+        let is_first = Generation::NONE.next() == Some(generation);
+        let groups = groups.iter().zip(0..=u8::MAX).filter(|_| !is_first);
+        let replicas = groups.flat_map(|(group, index)| group.in_sync.iter().map(move |it| (*it, GroupIndex(index))));
+        HeldResponses {
+            inherited: replicas.map(|replica| (replica, false)).collect(),
+            ..HeldResponses::default()
+        }
+    }
+
     /// Returns whether any device's responses are held back until the volume's existence is confirmed.
     pub(super) fn is_holding(&self) -> bool {
         !self.devices.is_empty()
@@ -80,8 +94,13 @@ impl HeldResponses {
                 ..
             } => {
                 let is_recreated = !self.seen.insert((device, joined.group)) && joined.created;
-                coverage::hit_if(is_recreated, Mark::EmptyReplicaHeldBack);
-                is_recreated || joined.doubts.has_lost_commits
+                // The volume may have been deleted between the grant and the first join.
+                let is_missing = self
+                    .inherited
+                    .remove(&(device, joined.group))
+                    .is_some_and(|was_cut| joined.created || (was_cut && joined.newest == Version::ZERO));
+                coverage::hit_if(is_recreated || is_missing, Mark::EmptyReplicaHeldBack);
+                is_recreated || is_missing || joined.doubts.has_lost_commits
             }
             _ => false,
         }
@@ -91,6 +110,8 @@ impl HeldResponses {
     /// a device creates no replica that its holder relies on (rule 4).
     pub(super) fn disconnected(&mut self, device: DeviceId) {
         self.responses.retain(|(from, _)| *from != device);
+        let own = (device, GroupIndex(0))..=(device, GroupIndex(u8::MAX));
+        self.inherited.range_mut(own).for_each(|(_, was_cut)| *was_cut = true);
     }
 
     /// Returns the held responses in order, once the metadata servers have confirmed that the volume exists.
@@ -104,7 +125,7 @@ impl HeldResponses {
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::ids::{Generation, Version, VolumeId};
+    use cairn_proto::ids::VolumeId;
     use cairn_proto::message::{Holder, Joined};
     use cairn_proto::replication::RequestId;
 
@@ -143,6 +164,27 @@ mod tests {
         }
         let verdict = HeldResponses::default().classify(DeviceId::default(), response);
         assert!(matches!(verdict, Verdict::HoldAndVerify));
+    }
+
+    #[test]
+    fn first_join_is_held_only_if_it_may_have_replaced_the_data_of_an_earlier_holder() {
+        let device = DeviceId::default();
+        let is_held = |generation, in_sync: &[DeviceId], was_cut, created| {
+            let group = GroupConfig {
+                in_sync: in_sync.to_vec(),
+                ..GroupConfig::default()
+            };
+            let mut held = HeldResponses::new(Generation::new(generation).unwrap(), &[group]);
+            if was_cut {
+                held.disconnected(device);
+            }
+            matches!(held.classify(device, joined(created)), Verdict::HoldAndVerify)
+        };
+        assert!(is_held(2, &[device], false, true));
+        assert!(is_held(2, &[device], true, false), "the first response may be lost");
+        assert!(!is_held(2, &[device], false, false));
+        assert!(!is_held(1, &[device], true, true), "a new volume");
+        assert!(!is_held(2, &[], true, true), "a spare");
     }
 
     #[test]

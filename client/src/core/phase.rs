@@ -170,14 +170,19 @@ impl Phase {
 impl Attachment {
     /// Creates the state for a volume to which write access has just been granted. `coordinator` is its new replication
     /// state machine.
-    pub(super) fn new(now: Time, coordinator: Coordinator, capabilities: Capabilities) -> Attachment {
+    pub(super) fn new(
+        now: Time,
+        coordinator: Coordinator,
+        capabilities: Capabilities,
+        held_responses: HeldResponses,
+    ) -> Attachment {
         Attachment {
             devices: coordinator.devices().collect(),
             coordinator,
             capabilities,
             meta_request: None,
             refresh: Refresh::default(),
-            held_responses: HeldResponses::default(),
+            held_responses,
             wants_renewal: false,
             blocks_rollback: false,
             releases_when_done: false,

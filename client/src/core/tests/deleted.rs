@@ -48,6 +48,22 @@ fn volume_deleted_during_guest_pause_and_node_restart_is_not_served_empty() {
 }
 
 #[test]
+fn volume_deleted_between_the_grant_and_the_first_join_is_not_served_empty() {
+    let mut bench = Bench::new();
+    // An earlier holder has written the volume.
+    bench.generation = 1;
+    bench.refuse = true;
+    bench.read(1, 0);
+    assert_eq!(bench.generation, 2);
+    bench.unknown = true;
+    (1..=3).for_each(|number| bench.drop_replica(number));
+    bench.refuse = false;
+    bench.pass(Duration::from_secs(10));
+    let reply = &bench.replies[&OpId(1)];
+    assert!(matches!(reply, Err(VolumeError::Gone(_))), "{reply:?}");
+}
+
+#[test]
 fn replica_is_recreated_once_meta_confirms_volume_exists() {
     let mut bench = Bench::new();
     bench.write(1, 0);

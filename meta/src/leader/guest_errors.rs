@@ -125,7 +125,7 @@ fn classify(
 ) -> Option<GuestError> {
     let id = VolumeId(report.volume_id);
     let tenant = &cluster.state.volumes().get(&id)?.tenant;
-    if !access.permits(Rpc::ReportGuests, tenant, false) {
+    if !access.may_serve_guests(tenant) {
         return None;
     }
     let cause = match report.cause() {

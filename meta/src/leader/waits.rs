@@ -73,7 +73,8 @@ impl Leader {
     /// Records a client's `report` that a guest's I/O is blocked, or is no longer blocked.
     pub(super) fn record_wait(&mut self, cx: &Context<'_>, access: &Access, reporter: Reporter, report: WaitReport) {
         let id = VolumeId(report.volume_id);
-        if !may_access(&self.view(cx), access, Rpc::ReportAttachments, id) {
+        // Movers and repair workers use the same client, but are no guests. Their jobs raise other problems.
+        if !Subject::of(cx.state, id).is_some_and(|it| access.may_serve_guests(it.tenant)) {
             return;
         }
         let is_new = self.term.waits.about(id, cx.now).next().is_none();
@@ -138,8 +139,9 @@ fn known_record(state: &State, id: VolumeId) -> Option<&Volume> {
     served.or_else(|| state.discovered().get(&id)?.record.as_ref())
 }
 
-fn may_access(cluster: &ClusterView<'_>, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
-    Subject::of(cluster.state, id).is_some_and(|it| access.permits(rpc, it.tenant, cluster.repairs(access, id)))
+fn may_see(cluster: &ClusterView<'_>, access: &Access, id: VolumeId) -> bool {
+    let subject = Subject::of(cluster.state, id);
+    subject.is_some_and(|it| access.permits(Rpc::GetVolume, it.tenant, cluster.repairs(access, id)))
 }
 
 /// Returns why and for how long the I/O of a guest of volume `id` has been blocked, or `None` if none is blocked. Of
@@ -225,8 +227,7 @@ pub(crate) fn volumes(cluster: &ClusterView<'_>, access: &Access) -> BTreeSet<Vo
     let ids = reports
         .filter(|(_, (_, at))| is_fresh(*at, cluster.now))
         .map(|((id, _), _)| *id);
-    ids.filter(|id| may_access(cluster, access, Rpc::GetVolume, *id))
-        .collect()
+    ids.filter(|id| may_see(cluster, access, *id)).collect()
 }
 
 /// Returns the blocked guests of the volumes that the caller may see, longest wait first.

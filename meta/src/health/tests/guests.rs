@@ -79,6 +79,18 @@ pub(super) fn a_guest_waits_until_its_client_reports_that_io_has_resumed(case: C
 }
 
 #[test]
+fn wait_of_a_mover_is_no_wait_of_a_guest() {
+    let (mut rig, hypervisor) = with_guest();
+    let mover = rig.add_principal("mover", 101, Role::Mover);
+    let mut is_reported = |caller| {
+        report_wait(&mut rig, caller, WaitReason::Origin);
+        all_problems(&mut rig).iter().any(|it| it.code == "guest-waits")
+    };
+    assert!(!is_reported(&mover));
+    assert!(is_reported(&hypervisor));
+}
+
+#[test]
 fn guest_blocked_on_metadata_gets_a_resize_hint_only_after_a_recovery() {
     for was_recovered in [false, true] {
         let (mut rig, hypervisor) = with_guest();

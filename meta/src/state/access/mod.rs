@@ -330,6 +330,11 @@ impl Access {
         })
     }
 
+    /// Returns whether the caller may serve guests of `tenant`, so that the waits and errors of its I/O are a guest's.
+    pub(crate) fn may_serve_guests(&self, tenant: &str) -> bool {
+        self.permits(Rpc::ReportGuests, tenant, false)
+    }
+
     /// Like [`permits`](Self::permits), but also lets any tenant list, read or clone the snapshots of a volume that has
     /// a public snapshot. The RPC handler must still check access to the specific snapshot.
     pub fn permits_volume(&self, rpc: Rpc, volume: &Volume, repairs: bool) -> bool {

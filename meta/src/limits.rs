@@ -1167,8 +1167,13 @@ pub const REFUSAL_EVENT_PAUSE_MS: u64 = 60_000;
 /// Number of the newest events that are searched for such a refusal.
 pub const REFUSAL_EVENTS_SEARCHED: usize = 64;
 /// Two per-principal limits on the leader's tracking of exports, the processes that serve volumes to VMs: the number of
-/// exports whose last report time it keeps, and the number whose lists of plugged-in volumes and dead VMs it keeps.
+/// exports whose last report time it keeps, and the number whose lists of dead VMs it keeps.
 pub const GUEST_REPORTS_MAX: (usize, usize) = (8192, 128);
+/// Time for which a restarted export has to report before the plugs of its former process are dropped. QEMU reconnects
+/// a hot-plugged disk only when the export tells it to, which the export tries every 10 s.
+pub const PLUG_RECONNECT_MS: u64 = 30_000;
+/// Maximum number of exports whose changed plugs the leader records in one round.
+pub const PLUG_UPDATES_MAX: usize = 256;
 /// Maximum number of volume names that the leader sends in one response to an export, a process that serves volumes to
 /// VMs. The export uses the names to keep a socket ready for each volume that a VM might hot-plug.
 pub const OFFERED_VOLUMES_MAX: usize = 2000;

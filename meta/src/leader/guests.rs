@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
 use std::time::Duration;
 
+use cairn_api::FreeText;
 use cairn_api::admin::GuestState;
 use cairn_api::internal::*;
 use cairn_api::limits::REPORTED_GUESTS_MAX;
-use cairn_api::{Code, FreeText};
 use cairn_proto::ids::{ClientId, ExportId, GuestName, GuestTurn, VolumeId};
 use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
 use cairn_proto::time::Time;
@@ -22,7 +22,6 @@ use crate::limits::{
 };
 use crate::state::Refusal;
 use crate::state::access::{Access, Rpc};
-use crate::state::command::VolumeRef;
 use crate::state::events::EventKind;
 use crate::state::guests::ArbitrateClaim;
 use crate::state::model::Volume;
@@ -30,9 +29,6 @@ use crate::state::model::Volume;
 /// The latest report about the VMs on a host, sent by the export process that serves their volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct GuestReport {
-    /// Volumes that a VM has plugged in as a disk, but that the replicated state does not yet record as used by that
-    /// VM, each with a description of the VM.
-    pub(crate) plugged: BTreeMap<VolumeId, String>,
     /// VMs that have exited without a clean shutdown, each with its volume.
     pub(crate) dead: BTreeSet<(VolumeId, GuestName)>,
 }
@@ -119,16 +115,6 @@ impl GuestReports {
         at.is_some_and(|at| now < *at + SILENCE)
     }
 
-    /// Returns a description of the VM that has `volume` plugged in, according to a recent report.
-    pub(crate) fn plugged_into(&self, volume: VolumeId, now: Time) -> Option<&String> {
-        let mut all = self.reports.iter();
-        all.find_map(|((name, export), it)| {
-            it.plugged
-                .get(&volume)
-                .filter(|_| self.is_reporting(name, *export, now))
-        })
-    }
-
     pub(crate) fn is_dead(&self, volume: VolumeId, guest: GuestName) -> bool {
         self.reports
             .values()
@@ -163,10 +149,11 @@ impl Leader {
         let export = parse(&request.export_id, "the export id")?;
         let mut report = GuestReport::default();
         let mut response = ReportGuestsResponse::default();
+        let mut plugged = BTreeMap::new();
         for (name, guest) in &request.plugged {
             let id = cx.state.names().get(name).copied();
             let id = id.filter(|id| self.view(cx).may_access(access, Rpc::ReportGuests, *id));
-            report.plugged.extend(id.map(|id| (id, single_line(guest))));
+            plugged.extend(id.map(|id| (id, single_line(guest))));
         }
         for dead in request.dead {
             let (id, name) = (VolumeId(dead.volume_id), parse(&dead.guest_id, "the guest id")?);
@@ -180,7 +167,11 @@ impl Leader {
         }
         self.guests.record(&access.name, export, report, cx.now);
         let clients = request.client_ids.iter().take(EXPORT_CLIENTS_MAX);
-        let clients = clients.filter_map(|id| client_id(id).ok()).collect();
+        let clients = Vec::from_iter(clients.filter_map(|id| client_id(id).ok()));
+        if let Some(name) = cx.state.export_with_id(&access.name, &[export.0]) {
+            let run = clients.iter().copied().find(|id| id.0 != export.0).unwrap_or_default();
+            self.term.plugs.record(cx.state, name, run, plugged, cx.now);
+        }
         self.guests.record_clients(&access.name, export, clients);
         response.contested = self.contested_guests(cx, access, export);
         for gone in request.gone.iter().filter(|it| response.contested.contains(it)) {
@@ -303,20 +294,6 @@ fn volumes_after(cluster: &ClusterView<'_>, access: &Access, mut last: u64) -> (
 }
 
 impl ClusterView<'_> {
-    /// Fails if the volume is plugged into a VM as a disk. Uses the reports of the processes that serve volumes to VMs,
-    /// because the replicated state only knows VMs that have already accessed their disk.
-    pub fn check_unplugged(&self, selector: &VolumeRef) -> Result<(), Refusal> {
-        let (id, volume) = self.state.find(selector)?;
-        let Some(guest) = self.leader.guests.plugged_into(id, self.now) else {
-            return Ok(());
-        };
-        let message = format!(
-            "volume `{}` is in use by {guest}: detach it from that guest first, or use --force",
-            volume.name
-        );
-        Err(Refusal::new(Code::VolumeAttached, message))
-    }
-
     /// Returns the liveness of the VM that uses volume `id`: served by a live export process, unreachable, reported
     /// dead, or unknown. The volume must exist.
     pub(crate) fn guest_state(&self, id: VolumeId) -> GuestState {

@@ -28,6 +28,7 @@ pub mod members;
 pub mod mirrors;
 pub mod nodes;
 mod paths;
+mod plugs;
 mod problem_log;
 pub mod problems;
 pub mod readers;
@@ -155,6 +156,7 @@ struct TermState {
     targets: targets::Targets,
     impairments: impairments::Impairments,
     fixed_sizes: exports::FixedSizes,
+    plugs: plugs::PlugReports,
     waits: waits::Waits,
     errors: guest_errors::ErrorReports,
     write_checks: late_writes::CheckResults,

@@ -152,5 +152,5 @@ pub fn check_not_open(cluster: &ClusterView<'_>, selector: &VolumeRef, when_unus
         );
         return Err(Refusal::new(Code::SnapshotInUse, message));
     }
-    cluster.check_unplugged(selector)
+    cluster.check_unplugged(selector, when_unused)
 }

@@ -25,6 +25,7 @@ pub use crate::state::backups::usage::{NoteUsage, QueueSweep};
 pub use crate::state::backups::{CancelJob, DropSeries, ExpectBackups, FinishJob, ForgetStore, QueueJob};
 pub use crate::state::backups::{ClaimTarget, QueueRestoreInPlace, SaveCheckpoint};
 pub use crate::state::cluster::exports::{RegisterExport, RemoveExport};
+pub use crate::state::cluster::plugs::NotePlugs;
 pub use crate::state::cluster::restarts::{CancelRestart, ReserveRestart};
 pub use crate::state::cluster::settings::ChangeSettings;
 pub use crate::state::cluster::twins::NoteTwin;
@@ -575,6 +576,8 @@ commands! {
         RegisterExport = 290,
         /// Removes the record of an export process.
         RemoveExport = 291,
+        /// Records the volumes that the VMs of an export have plugged in, but not claimed.
+        NotePlugs = 292,
         /// Records the address at which an export accepts remote hosts.
         RegisterPortal = 653,
         /// Records a process that has claimed the identity of another running process.

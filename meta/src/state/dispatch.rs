@@ -44,6 +44,7 @@ impl State {
             ClusterCommand::Expire(command) => self.expire(time_ms, command),
             ClusterCommand::RegisterExport(command) => self.register_export(time_ms, command),
             ClusterCommand::RemoveExport(command) => self.remove_export(time_ms, command),
+            ClusterCommand::NotePlugs(command) => self.note_plugs(command),
             ClusterCommand::RegisterPortal(command) => self.register_portal(by, command),
             ClusterCommand::NoteTwin(command) => self.note_twin(command),
         }

@@ -440,6 +440,8 @@ tables! {
         pub(crate) devices: Map<DeviceId, Device>,
         pub(crate) nodes: Map<NodeId, Node>,
         pub(crate) exports: Map<String, super::cluster::exports::Export>,
+        /// The volumes that the VMs of each export have plugged in without a claim, by the export's name.
+        pub(crate) plugs: Map<String, super::cluster::plugs::Plugs>,
         pub(crate) guest_errors: super::monitoring::guest_errors::GuestErrorState,
         pub(crate) twins: super::cluster::twins::Twins,
         pub(crate) hosts: super::hosts::Hosts,

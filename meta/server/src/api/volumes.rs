@@ -468,7 +468,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
     };
     let make = move |cluster: &ClusterView<'_>, _: &Access| {
         if (update.name.is_some() || update.serial.is_some()) && !update.force {
-            cluster.check_unplugged(&update.volume)?;
+            cluster.check_unplugged(&update.volume, false)?;
         }
         Ok(update.into())
     };

@@ -68,12 +68,7 @@ impl ClusterView<'_> {
     fn check_mirror_unplugged(&self, mirror: &Mirror) -> Result<(), Refusal> {
         for id in mirror.members.values() {
             let volume = &self.state.volumes()[id];
-            if let Some(guest) = self
-                .leader
-                .guests
-                .plugged_into(*id, self.now)
-                .filter(|_| !volume.is_follower())
-            {
+            if let Some(guest) = self.plugged_into(*id).filter(|_| !volume.is_follower()) {
                 let message = format!("volume `{}` is in use by {guest}: stop the guest first", volume.name);
                 return Err(Refusal::new(Code::VolumeAttached, message));
             }

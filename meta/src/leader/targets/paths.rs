@@ -17,12 +17,7 @@ impl ClusterView<'_> {
         let (id, volume) = self.state.find(&command.volume)?;
         self.check_portals_known()?;
         let target = self.state.target(id);
-        if let Some(guest) = self
-            .leader
-            .guests
-            .plugged_into(id, self.now)
-            .filter(|_| target.is_none())
-        {
+        if let Some(guest) = self.plugged_into(id).filter(|_| target.is_none()) {
             let message = format!(
                 "volume `{}` is in use by {guest}: detach it from that guest first",
                 volume.name

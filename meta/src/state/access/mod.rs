@@ -781,6 +781,7 @@ impl State {
             | Command::Monitoring(MonitoringCommand::NoteLoad(_))
             | Command::Monitoring(MonitoringCommand::NoteGuestErrors(_))
             | Command::Cluster(ClusterCommand::Expire(_))
+            | Command::Cluster(ClusterCommand::NotePlugs(_))
             | Command::Snapshot(SnapshotCommand::AdvanceLockClock(_))
             | Command::Snapshot(SnapshotCommand::EndLocks(_))
             | Command::Volume(VolumeCommand::DropFormerKeys(_))

@@ -148,9 +148,10 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Removes the export `name` with its portal, and returns its record.
+    /// Removes the export `name` with its portal and its plugs, and returns its record.
     pub(in crate::state) fn forget_export(&mut self, name: &str) -> Option<Export> {
         self.remove_portal(name);
+        self.plugs.remove(name);
         self.exports.remove(name)
     }
 

@@ -2,6 +2,7 @@
 
 pub mod exports;
 pub(super) mod members;
+pub mod plugs;
 pub mod restarts;
 pub mod settings;
 pub mod twins;

@@ -82,7 +82,7 @@ pub(super) const STORIES: &[&[Step]] = stories! { |source|
         Detach,
     ]
     [
-        RegisterExport { export.principal: String::new() }, RegisterPortal, AllowInitiator,
+        RegisterExport { export.principal: String::new() }, NotePlugs, RegisterPortal, AllowInitiator,
         Attach { repair_worker: false }, DenyInitiator { strays: vec![source.draw("")] }, AdvanceDenials, RemoveExport,
     ]
     // Snapshots and clones.

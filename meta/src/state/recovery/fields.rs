@@ -126,6 +126,7 @@ impl State {
             nodes,
             devices: _,
             exports: _,
+            plugs: _,
             twins: _,
             upgrade,
             // Derived from `volumes`.

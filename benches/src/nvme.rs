@@ -85,7 +85,7 @@ fn compare_cpu_time(
 ) -> anyhow::Result<()> {
     let mut clients = [
         Client::new(Link::Nvme(Controller::connect(host, cluster.nvme_address(1))?)),
-        Client::new(Link::Nbd(nbd::Connection::open_tcp(nbd_address, "nbd")?)),
+        Client::new(Link::Nbd(nbd::Connection::open_tcp(nbd_address, "nbd:bench")?)),
     ];
     let load = |write, depth, stop| Load {
         write,

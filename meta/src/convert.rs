@@ -394,6 +394,7 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         placement: None,
         shared: volume.guests.shared,
         tcp_takeover: Some(volume.tcp_takeover),
+        tcp_without_id: volume.tcp_without_id,
         nvme: None,
         guest_turn: volume.guests.turn.0,
         guest: volume.guests.named().cloned().map(admin::Guest::from),

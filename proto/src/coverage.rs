@@ -295,7 +295,7 @@ mod tests {
         (&["M1", "U3"], "the simulated transport rejects such peers first"),
         (&["Q4"], "the floors always fit their devices"),
         (&["M12"], "nothing is imported"),
-        (&["D4", "D5", "D11", "D12"], "no guest uses TCP or a Unix socket"),
+        (&["D4", "D5", "D11", "D12", "D13"], "no guest uses TCP or a Unix socket"),
         (&["D9"], "no export hands its connections over"),
         (&["W4"], "only nodes have twins"),
         (&["SN1", "SN2", "SN3", "SN4", "SN5", "SN6", "SN7"], "no identity moves"),

@@ -94,6 +94,7 @@ impl Meta {
             kind: Default::default(),
             turn: Default::default(),
             guest: None,
+            allows_unnamed_writers: false,
             encryption: Default::default(),
         }
     }

@@ -101,6 +101,7 @@ impl Cluster {
             kind: Default::default(),
             turn: Default::default(),
             guest: None,
+            allows_unnamed_writers: false,
             encryption: Default::default(),
         };
         let open = Event::OpenVolume {

@@ -791,6 +791,8 @@ pub struct VolumeDescription {
     pub turn: GuestTurn,
     /// The guest that is using the volume or may still reconnect to it, if any.
     pub guest: Option<Box<Guest>>,
+    /// Whether a guest that connects over TCP without an ID may write (rule D13).
+    pub allows_unnamed_writers: bool,
 }
 
 /// The state of this client's exclusive write access to a volume.

@@ -130,6 +130,7 @@ fn description() -> VolumeDescription {
         kind: Default::default(),
         turn: Default::default(),
         guest: None,
+        allows_unnamed_writers: false,
         encryption: Default::default(),
     }
 }

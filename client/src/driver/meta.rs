@@ -970,6 +970,8 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
         },
         turn: GuestTurn(volume.guest_turn),
         guest: volume.guest.clone().and_then(admin::Guest::to_guest).map(Box::new),
+        // The guests of a shared volume are not fenced by name anyway.
+        allows_unnamed_writers: volume.tcp_without_id || volume.shared,
         encryption: match volume.key.clone() {
             Some(key) => Encryption::Locked(Arc::new(key.into())),
             None => Encryption::None,

@@ -238,6 +238,7 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
         kind: Default::default(),
         turn: Default::default(),
         guest: None,
+        allows_unnamed_writers: name == "disk",
         encryption: Default::default(),
     })
 }

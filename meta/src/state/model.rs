@@ -186,6 +186,8 @@ record! {
         pub compression: Compression,
         /// Whether a guest that connects over TCP may take the volume from a living guest (rule D10).
         pub tcp_takeover: bool,
+        /// Whether a guest that connects over TCP without an ID may write (rule D13).
+        pub tcp_without_id: bool,
         /// The volume's QoS settings: rate limits, guaranteed minimum IOPS, and its relative share of a busy device.
         pub qos: VolumeQos,
         /// Algorithm used for the volume's block checksums.

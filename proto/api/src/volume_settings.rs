@@ -51,6 +51,7 @@ impl VolumeSettings {
             schedules: volume.schedules.clone(),
             limits: volume.own_limits.filter(|it| *it != Limits::default()),
             tcp_takeover: volume.tcp_takeover(),
+            tcp_without_id: volume.tcp_without_id,
             ..VolumeSettings::default()
         }
     }
@@ -126,6 +127,7 @@ fn updates(settings: &VolumeSettings) -> Vec<(String, UpdateVolumeRequest)> {
         set_labels: settings.labels.clone(),
         description: Some(settings.description.clone()).filter(|it| !it.is_empty()),
         tcp_takeover: settings.tcp_takeover.then_some(true),
+        tcp_without_id: settings.tcp_without_id.then_some(true),
         ..Default::default()
     };
     let schedule = |schedule: &Schedule| {
@@ -135,7 +137,10 @@ fn updates(settings: &VolumeSettings) -> Vec<(String, UpdateVolumeRequest)> {
         };
         (format!("schedule `{}`", schedule.name), update)
     };
-    let mut all = vec![("the labels, the description and `tcp_takeover`".to_string(), attributes)];
+    let mut all = vec![(
+        "the labels, the description and the settings for TCP".to_string(),
+        attributes,
+    )];
     all.retain(|(_, update)| *update != UpdateVolumeRequest::default());
     all.extend(settings.schedules.iter().map(schedule));
     all

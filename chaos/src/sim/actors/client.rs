@@ -816,6 +816,7 @@ pub(in crate::sim) fn describe_volume(id: VolumeId, volume: &Volume) -> VolumeDe
         },
         turn: volume.guests.turn,
         guest: None,
+        allows_unnamed_writers: false,
         encryption: Default::default(),
     }
 }

@@ -321,6 +321,10 @@ pub(crate) struct SetVolume {
     /// during a live migration over TCP
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) tcp_takeover: Option<bool>,
+    /// Let a guest that connects over TCP without an ID write. It can't be fenced, so it may write again after another
+    /// guest has had the volume
+    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) tcp_without_id: Option<bool>,
     /// Whether devices compress cold data; turning it off expands nothing
     #[arg(long, value_enum, group = "change")]
     pub(crate) compression: Option<CompressionArg>,
@@ -766,6 +770,9 @@ fn facts(volume: &Volume) -> Table {
         }
         (None, None) => {}
     }
+    if volume.tcp_without_id {
+        table.row(["TCP without ID", "allowed: such a guest may write, and can't be fenced"]);
+    }
     if volume.tcp_takeover == Some(true) {
         table.row([
             "TCP takeover",
@@ -898,6 +905,7 @@ fn update_request(args: &SetVolume) -> UpdateVolumeRequest {
         set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
         tcp_takeover: args.tcp_takeover,
+        tcp_without_id: args.tcp_without_id,
         replicas: args.replicas,
         write_quorum: args.write_quorum,
         shared: args.shared,
@@ -1076,7 +1084,7 @@ mod tests {
 
     #[test]
     fn volume_json_has_stable_keys() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules serial shared size_before_import size_bytes stored_bytes tcp_takeover tenant trashed_unix_ms used_bytes uuid write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules serial shared size_before_import size_bytes stored_bytes tcp_takeover tcp_without_id tenant trashed_unix_ms used_bytes uuid write_quorum");
     }
 
     #[test]

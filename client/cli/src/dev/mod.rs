@@ -459,7 +459,8 @@ impl Cluster<'_> {
                 if let Some(address) = self.args.nbd_tcp {
                     text.push_str(&match is_plain_tcp(self.args) {
                         true => format!(
-                            "Over TCP: nbd://{address}/{volume}\n  Anyone who can connect to that address can read and \
+                            "Over TCP: nbd://{address}/{volume}\n  To write, append `:ID`, with a new ID for each \
+                             client.\n  Anyone who can connect to that address can read and \
                          write all volumes.\n"
                         ),
                         false => format!(

@@ -222,7 +222,7 @@ fn exports_and_their_clients_wait_for_metadata_servers_that_start_last() {
     let remote = Export::with_tls(&dev);
     assert!(wait_until(PROGRAM_BOUND, || UnixStream::connect(dev.socket()).is_ok()));
     let near = dev.uri("near");
-    let far = qemu_disk(remote.port(), "far");
+    let far = qemu_disk(remote.port(), "far:vm");
     let none = dev.uri("none");
     let io = ["-c", "write -P 7 0 4k", "-c", "read -P 7 0 4k"];
     std::thread::scope(|scope| {

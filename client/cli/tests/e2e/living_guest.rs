@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::machine::Monitor;
+use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::{self, Guarded, PROGRAM_BOUND, run};
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
@@ -215,6 +216,25 @@ fn second_tcp_guest_is_refused_at_connect_unless_tcp_takeover_is_set() {
     assert_eq!(json(dev, &["volume", "show", "v"])["tcp_takeover"], true);
     Io::remote(dev, "v:second").does("read", 3).does("write", 4);
     third.is_refused("write");
+}
+
+#[test]
+fn tcp_guest_without_an_id_may_write_only_if_the_volume_allows_it() {
+    let Some(hosts) = Hosts::start() else { return };
+    let dev = &hosts.dev;
+    let connect = || Connection::open_tcp(([127, 0, 0, 1], port(dev)).into(), "v").unwrap();
+    let mut named = Connection::open(&dev.socket(), "v:first").unwrap();
+    named.write(0, b"first");
+    drop(named);
+    wait_unused(dev, "v");
+
+    let mut unnamed = connect();
+    assert!(unnamed.try_write(0, b"stale").unwrap().is_err());
+    assert_eq!(unnamed.read(0, 5), b"first");
+    assert!(log_of(dev, "export").contains("`cairn volume set v --tcp-without-id`"));
+    drop(unnamed);
+    json(dev, &["volume", "set", "v", "--tcp-without-id"]);
+    connect().write(0, b"again");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
         return;
     }
     let dev = start(&["demo:256M"]);
-    run(&mut dev.cairn(&["volume", "set", "demo", "--tcp-takeover"])).expect_success();
+    run(&mut dev.cairn(&["volume", "set", "demo", "--tcp-takeover", "--tcp-without-id"])).expect_success();
     let here = Export::with_tls(&dev);
     let there = Export::with_tls(&dev);
     let certificate = guest_certificate(&dev, "demo-guest", "demo", &[]);

@@ -106,6 +106,9 @@ impl Writer {
 fn takeover_passes_connections_between_processes() {
     let dev = start(&["unix:8M", "named:8M", "plain:8M", "idle:8M", "unused:8M", "tls:8M"]);
     ends(&dev, 0, "volume create shared 8M --shared --encrypt");
+    for volume in ["plain", "idle"] {
+        ends(&dev, 0, &format!("volume set {volume} --tcp-without-id"));
+    }
     let mut export = Export::start(&mut command(&dev));
     let mut idle = open(&dev, "idle:a");
     let mut unused = open(&dev, "unused");

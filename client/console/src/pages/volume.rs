@@ -140,6 +140,7 @@ fn details(volume: &Volume) -> Html {
         (fact("Description", &volume.description))
         (fact("Guest", prose(volume.guest.as_ref().map_or("", |it| it.description.as_str()))))
         @if volume.tcp_takeover == Some(true) { (fact("TCP takeover", "allowed")) }
+        @if volume.tcp_without_id { (fact("TCP without ID", "may write")) }
         (fact("Attached by", volume.attachment.as_ref().map_or("no client", |it| it.address.as_str())))
         @if let Some(mirror) = &volume.mirror {
             @let role = if volume.follower { "follower" } else { "primary" };

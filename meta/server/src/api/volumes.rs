@@ -459,6 +459,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
             compression: compression(request.compression).map_err(refusal_status)?,
             shared: request.shared,
             tcp_takeover: request.tcp_takeover,
+            tcp_without_id: request.tcp_without_id,
             on_full: on_full(request.on_full).map_err(refusal_status)?,
             profile: request.profile,
             description: request.description,

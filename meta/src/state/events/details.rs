@@ -87,6 +87,7 @@ events! {
         VolumeSchedulesSet = 11,
         VolumeSharingSet { shared: bool, evicted_guest: Option<String> } = 12,
         TcpTakeoverSet { is_allowed: bool } = 13,
+        TcpWithoutIdSet { is_allowed: bool } = 230,
     }
     /// A guest was evicted from a volume with `cairn volume evict`.
     GuestEvicted: "guest-evicted", Warning, Other {

@@ -168,6 +168,10 @@ impl fmt::Display for Message<'_> {
                     "export `{export}` now serves volume `{volume}` instead of `{previous}`"
                 )
             }
+            TcpWithoutIdSet { is_allowed } => {
+                let may = if *is_allowed { "may now" } else { "may no longer" };
+                write!(f, "guests over TCP without an ID {may} write to volume `{volume}`")
+            }
             TcpTakeoverSet { is_allowed: true } => {
                 write!(f, "guests over TCP may now take volume `{volume}` from a running guest")
             }

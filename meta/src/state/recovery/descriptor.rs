@@ -117,6 +117,7 @@ impl Volume {
             on_full: known.on_full,
             compression: known.compression,
             tcp_takeover: known.tcp_takeover,
+            tcp_without_id: known.tcp_without_id,
             qos: known.qos,
             checksum: known.checksum,
             spread: known.spread,

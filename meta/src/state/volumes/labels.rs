@@ -197,6 +197,7 @@ impl State {
             compression,
             shared: _,
             tcp_takeover,
+            tcp_without_id,
             labels,
             description,
             schedules,
@@ -210,6 +211,7 @@ impl State {
             on_full: on_full.unwrap_or(old.on_full),
             compression: compression.unwrap_or(old.compression),
             tcp_takeover: tcp_takeover.unwrap_or(old.tcp_takeover),
+            tcp_without_id: tcp_without_id.unwrap_or(old.tcp_without_id),
             attributes: VolumeAttributes {
                 labels: edited(&old.attributes.labels, labels),
                 description: description.as_ref().unwrap_or(&old.attributes.description).clone(),
@@ -252,6 +254,9 @@ fn descriptor_events(old: &Volume, new: &Volume) -> Vec<EventDetails> {
         (new.compression != old.compression).then_some(EventDetails::VolumeCompressionSet { value: new.compression }),
         (new.tcp_takeover != old.tcp_takeover).then_some(EventDetails::TcpTakeoverSet {
             is_allowed: new.tcp_takeover,
+        }),
+        (new.tcp_without_id != old.tcp_without_id).then_some(EventDetails::TcpWithoutIdSet {
+            is_allowed: new.tcp_without_id,
         }),
     ];
     events.into_iter().flatten().collect()

@@ -135,6 +135,7 @@ impl State {
             shared,
             labels,
             tcp_takeover,
+            tcp_without_id,
             limits,
             description,
             schedules,
@@ -186,6 +187,7 @@ impl State {
             on_full,
             compression,
             tcp_takeover,
+            tcp_without_id,
             qos: VolumeQos {
                 own: limits,
                 ..VolumeQos::default()

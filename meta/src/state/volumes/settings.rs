@@ -40,6 +40,8 @@ record! {
         pub shared: bool,
         /// Whether a guest that connects over TCP may take the volume from a living guest.
         pub tcp_takeover: bool,
+        /// Whether a guest that connects over TCP without an ID may write.
+        pub tcp_without_id: bool,
         /// The volume's own QoS settings, which override those of its profile and tenant.
         pub limits: Qos,
         /// Key-value labels, for external tools and for selecting schedules.
@@ -70,6 +72,8 @@ record! {
         pub shared: Option<bool>,
         /// Applies to the next claim.
         pub tcp_takeover: Option<bool>,
+        /// Applies to the next connection.
+        pub tcp_without_id: Option<bool>,
         /// Labels to set or remove.
         pub labels: Edits<String>,
         /// Replaces the description.
@@ -92,6 +96,7 @@ impl Default for VolumeSettings {
             kek: None,
             shared: false,
             tcp_takeover: false,
+            tcp_without_id: false,
             limits: Qos::default(),
             labels: BTreeMap::new(),
             description: String::new(),
@@ -129,6 +134,7 @@ impl Volume {
             kek: self.key.as_ref().map(|key| key.kek.clone()),
             shared: self.guests.shared,
             tcp_takeover: self.tcp_takeover,
+            tcp_without_id: self.tcp_without_id,
             limits: self.qos.own,
             labels: self.attributes.labels.clone(),
             description: self.attributes.description.clone(),
@@ -152,6 +158,7 @@ impl State {
             allow_single_replica: false,
             shared: false,
             tcp_takeover: false,
+            tcp_without_id: false,
             // These describe the use of the source. A label could put the clone into a mirror or a schedule.
             limits: Qos::default(),
             labels: BTreeMap::new(),

@@ -30,7 +30,8 @@ fn create_unusual_volume(dev: &Dev) -> VolumeSettings {
     for line in [
         "profile create single --replicas 1 --failure-domain device",
         "volume create v 1M --profile single --allow-single-replica --encrypt",
-        "volume set v --on-full wait --compression off --shared --tcp-takeover --label tier=gold --description db",
+        "volume set v --on-full wait --compression off --shared --label tier=gold --description db",
+        "volume set v --tcp-takeover --tcp-without-id",
         "volume limit v --iops 3000",
         "schedule set daily --volume v --every 1d --keep 7",
     ] {
@@ -56,6 +57,7 @@ fn create_unusual_volume(dev: &Dev) -> VolumeSettings {
         kek: Some("default".into()),
         shared: true,
         tcp_takeover: true,
+        tcp_without_id: true,
         limits,
         labels: [("tier".into(), "gold".into())].into(),
         description: "db".into(),
@@ -117,6 +119,7 @@ fn every_setting_is_inherited_unless_the_operation_excludes_it() {
         allow_single_replica: false,
         shared: false,
         tcp_takeover: false,
+        tcp_without_id: false,
         ..recovered.clone()
     };
     assert_eq!(settings(&a, "clone"), clone);

@@ -107,7 +107,10 @@ impl TlsExport {
         let [image, first, second] = ["image", "first", "second"].map(|name| self.dev.path().join(name));
         fs::write(&image, &data).unwrap();
         let uri = self.uri(&self.right, "vm1");
-        run(Command::new("nbdcopy").arg(&image).arg(&uri)).expect_success();
+        run(Command::new("nbdcopy")
+            .arg(&image)
+            .arg(self.uri(&self.right, "vm1:copy")))
+        .expect_success();
         run(Command::new("nbdcopy").arg(&uri).arg(&first)).expect_success();
         run(self.qemu_img("convert", &self.right, "vm1").arg(&second)).expect_success();
         assert!(fs::read(first).unwrap() == data && fs::read(second).unwrap() == data);
@@ -197,7 +200,7 @@ impl TlsExport {
         let stolen = guest_certificate(&self.dev, "stolen", "vm3", &["--expires", "90d"]);
         let mut command = Command::new("qemu-io");
         command.args(["--object", &qemu_credentials(&stolen), "--image-opts"]);
-        command.arg(qemu_disk(self.export.port(), "vm3"));
+        command.arg(qemu_disk(self.export.port(), "vm3:thief"));
         command.args(["-c", "write 0 4k", "-c", "sleep 600000"]);
         let mut thief = Guarded::new(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
         assert!(wait_until(PROGRAM_BOUND, || is_held(&self.dev, "vm3")));

@@ -180,8 +180,13 @@ impl Connection {
         }
     }
 
+    /// Returns whether this client may only read `volume`, because nothing would tell it from its successor (rule D13).
+    fn lacks_id(&self, volume: &VolumeDescription) -> bool {
+        self.id.is_none() && matches!(self.caller, PeerOrigin::Tcp(_)) && !volume.allows_unnamed_writers
+    }
+
     fn describe_export(&mut self, cx: &mut Context<'_>, result: Result<Box<VolumeDescription>, OpenError>) {
-        let read_only = self.export.is_read_only(&self.name);
+        let read_only = self.export.is_read_only(&self.name) || result.as_ref().is_ok_and(|it| self.lacks_id(it));
         let info = match result {
             Ok(volume) => {
                 let place = self.slot.expect("only a connection with a pass hears of a volume");
@@ -263,10 +268,11 @@ impl Connection {
         let name = &volume.name;
         if guest.name == GuestName::NONE && !self.export.is_read_only(name) {
             let who = &guest.description;
-            tracing::warn!(
-                "{who} connected without a guest ID, so it can't be fenced and could take the volume back from \
-                 another client: connect with the export name `{name}:ID`"
-            );
+            let effect = match self.lacks_id(volume) {
+                true => format!("it may only read, unless you run `cairn volume set {name} --tcp-without-id`"),
+                false => "it can't be fenced and could take the volume back from another client".to_string(),
+            };
+            tracing::warn!("{who} connected without a guest ID, so {effect}: connect with the export name `{name}:ID`");
         }
         self.export.roster.record_guest(volume.id, &guest);
         self.guest = guest;

@@ -23,7 +23,7 @@ pub(super) fn failing(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem
     // A host in maintenance may be starting or stopping, so that it seems up and accepts no connection.
     let is_planned = |target: Target| match target {
         Target::Member(id) => state.is_member_in_maintenance(id),
-        Target::Node(id) => state.is_node_in_host_maintenance(id),
+        Target::Node(id) => state.host_maintenance_of(id).is_some(),
     };
     for (origin, report) in cluster.leader.observations().paths.reports(cluster.now) {
         let (subject, is_shown) = match origin {

@@ -77,8 +77,9 @@ impl Leader {
         let up = Vec::from_iter(up.map(|(id, _)| id));
         let io_engines = BTreeSet::from_iter(up.iter().filter_map(|id| self.io_engine(id)));
         let gets_id = request.wants_member_id && access.roles.has(Role::Operator);
-        // Until the reservation ends, the leader's observations are those of the node's previous run.
-        let has_restarted = |node: NodeId| !state.upgrade.reserved.contains_key(&Server::Node(node));
+        // Until a reserved node has restarted, the leader's observations are those of its previous run.
+        let reservation = |node: NodeId| state.upgrade.reserved.get(&Server::Node(node));
+        let has_restarted = |node| reservation(node).is_none_or(|it| it.has_restarted);
         let has_caught_up = |node| has_restarted(node) && self.view(cx).has_caught_up([node].into_iter());
         Ok(CheckHostResponse {
             has_caught_up: request.wants_caught_up && node.is_some_and(has_caught_up),

@@ -178,7 +178,7 @@ pub(super) fn check_quorum_without(cluster: &ClusterView<'_>, leaving: &BTreeSet
         let peer = cluster.status.peers.iter().find(|peer| peer.id == other);
         let has_log = peer.is_some_and(|peer| peer.matched + READY_ENTRIES >= cluster.status.applied);
         let is_up = other == cluster.status.id || (has_log && cluster.leader.is_member_alive(other, cluster.now));
-        is_up && !cluster.status.lost.contains(&other) && !cluster.state.is_member_in_maintenance(other)
+        is_up && !cluster.status.lost.contains(&other) && !cluster.state.may_member_stop(other)
     };
     let (ready, missing): (Vec<u64>, Vec<u64>) = left.iter().copied().partition(|other| is_ready(*other));
     let needed = left.len() / 2 + 1;
@@ -199,7 +199,7 @@ pub(super) fn check_quorum_without(cluster: &ClusterView<'_>, leaving: &BTreeSet
         format!(
             "removing metadata server {id} would break quorum: only {} of the remaining {} servers are up, and \
              {needed} are needed. First restart or remove the servers that are down ({}), or end their \
-             maintenance",
+             maintenance or reserved restart",
             ready.len(),
             left.len(),
             missing.join(", ")

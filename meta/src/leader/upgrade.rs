@@ -8,7 +8,7 @@ use cairn_api::admin::*;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::level::Level;
 
-use crate::convert::members;
+use crate::convert::{invalid, members};
 use crate::leader::ClusterView;
 use crate::limits::{CAUGHT_UP_ENTRIES, FIRST_REPORTS_MS, RESTART_SETTLE_MS};
 use crate::state::Refusal;
@@ -85,7 +85,7 @@ impl ClusterView<'_> {
         let Some(&Server::Meta(id)) = request.servers.first() else {
             return Ok(());
         };
-        // Recording an earlier restart after the reservation would end the reservation.
+        // An earlier restart that is recorded after the reservation would count as the reserved one.
         if let Some(news) = self.due_program_update() {
             return must_wait(format!("{} has only just started", ProcessRef::Meta(news.member)));
         }
@@ -108,6 +108,23 @@ impl ClusterView<'_> {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Completes a caller's `request` to reserve a restart.
+    ///
+    /// # Errors
+    /// `would-stop` while the restart is unsafe, or the request has no token.
+    pub fn restart_command(&self, mut request: ReserveRestart) -> Result<Command, Refusal> {
+        if request.token == 0 {
+            return Err(invalid("a restart reservation requires a random `token`"));
+        }
+        if !self.state.has_granted(&request) {
+            self.check_restart_of(&request)?;
+        }
+        request
+            .unresponsive
+            .extend(self.leader.unresponsive(self.state, self.now));
+        Ok(request.into())
     }
 
     /// Builds the command with which an operator finishes an upgrade.

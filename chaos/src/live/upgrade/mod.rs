@@ -147,13 +147,17 @@ fn replace(run: &mut Run, part: Part) -> Result<(), Failure> {
         Part::Mover(_) => ("upgrade-mover", None),
     };
     let restart = |run: &mut Run| {
-        if let Some(name) = turn {
-            let waited = command(run, &["upgrade", "wait", &name]);
+        if let Some(name) = &turn {
+            let waited = command(run, &["upgrade", "wait", name]);
             // Report a dead process first. It explains more than the command that has waited for it.
             run.watch().and(waited)?;
         }
         run.stop(part)?;
-        start(run, &[part])
+        start(run, &[part])?;
+        match &turn {
+            Some(name) => command(run, &["upgrade", "wait", name, "--done"]).map(drop),
+            None => Ok(()),
+        }
     };
     run.step(row, Some(PAUSE_MAX), restart).map(drop)
 }

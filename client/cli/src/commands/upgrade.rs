@@ -25,8 +25,8 @@ pub(crate) struct UpgradeArgs {
 enum UpgradeCommand {
     /// Wait until a host can safely restart, and reserve its restart for 15 minutes
     #[command(
-        after_help = "Other hosts wait to restart until this host's storage node and metadata server have \
-             restarted.\n\nExample:\n  cairn upgrade wait host-1"
+        after_help = "Other hosts wait to restart until you pass --done, and this host's storage node and metadata \
+             server have restarted.\n\nExamples:\n  cairn upgrade wait host-1\n  cairn upgrade wait host-1 --done"
     )]
     Wait(WaitArgs),
     /// Finalize the upgrade: switch to the new version's formats, which rules out a downgrade
@@ -48,6 +48,9 @@ struct WaitArgs {
     /// Allow I/O to pause on volumes that are always unavailable without this host, such as single-replica volumes
     #[arg(long)]
     allow_pause: bool,
+    /// End the reservation, after you have restarted the host's servers
+    #[arg(long, conflicts_with_all = ["timeout", "allow_pause", "cancel"])]
+    done: bool,
     /// Cancel the host's restart reservation
     #[arg(long, conflicts_with_all = ["timeout", "allow_pause"])]
     cancel: bool,
@@ -61,14 +64,16 @@ pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
                 table(&upgrade.processes) + &history(&upgrade.history) + &summary(&upgrade)
             })
         }
-        Some(UpgradeCommand::Wait(WaitArgs { host, cancel: true, .. })) => {
-            let ended = call(
-                global,
-                &format!("cancel the restart reservation of host `{host}`"),
-                async |meta| meta.cancel_restart(CancelRestartRequest { host: host.clone() }).await,
-            )?;
-            output::show(global.json, &Json(&ended), || {
-                format!("released the restart reservation of host `{host}`: other hosts can now restart\n")
+        Some(UpgradeCommand::Wait(WaitArgs { host, done, cancel, .. })) if *done || *cancel => {
+            let request = CancelRestartRequest {
+                host: host.clone(),
+                done: *done,
+            };
+            let doing = format!("end the restart reservation of host `{host}`");
+            let ended = call(global, &doing, async |meta| meta.cancel_restart(request).await)?;
+            output::show(global.json, &Json(&ended), || match ended.until_unix_ms {
+                Some(_) => format!("the reservation of host `{host}` ends as soon as its servers have restarted\n"),
+                None => format!("released the restart reservation of host `{host}`: other hosts can now restart\n"),
             })
         }
         Some(UpgradeCommand::Wait(args)) => {
@@ -76,9 +81,11 @@ pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
             let restart = call(global, &doing, async |meta| wait(meta, args, global.json).await)?;
             output::show(global.json, &Json(&restart), || match restart.until_unix_ms {
                 Some(until) => format!(
-                    "safe to restart {} now; the restart slot is reserved until {}\n",
+                    "safe to restart {} now; the restart slot is reserved until {}\nAfterwards, run `cairn \
+                     upgrade wait {} --done`.\n",
                     restart.processes.join(" and "),
-                    utc(until)
+                    utc(until),
+                    args.host
                 ),
                 None => format!("host `{}` can restart without reserving a restart slot\n", args.host),
             })
@@ -115,6 +122,7 @@ async fn wait(meta: &MetaClient, args: &WaitArgs, is_quiet: bool) -> Result<Rest
         host: args.host.clone(),
         token: u64::from_le_bytes(*cairn_trust::random()).max(1),
         allow_pause: args.allow_pause,
+        ends_with_restart: false,
     };
     // Leader errors are retried too, because the previously restarted host may have run the metadata leader.
     let may_pass = |code| matches!(code, WouldStop | Busy | NotLeader | NotReady | Timeout | Unreachable);

@@ -139,6 +139,8 @@ async fn reserve(meta: &MetaClient, server: &Server, token: u64, allow_pause: bo
         host: process.clone(),
         token,
         allow_pause,
+        // The hook runs in the container of the server, and can cause no restart after that has ended.
+        ends_with_restart: true,
     };
     match meta.reserve_restart(request).await {
         Err(error) if error.code == Code::NodeNotFound => Ok(format!("the cluster has no {process}")),

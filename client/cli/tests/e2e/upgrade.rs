@@ -37,6 +37,13 @@ fn rolling_upgrade_restarts_one_host_at_a_time_and_reports_mixed_versions() {
         guest.write(0, &[2; 4096]);
         dev.restart(&part, &line);
         let next = names.into_iter().find(|name| *name != first).unwrap();
+        // That was a crash, so the restart is still to come.
+        assert!(
+            !run(&mut dev.cairn(&["upgrade", "wait", next, "--timeout", "5s"]))
+                .status
+                .success()
+        );
+        ends(&dev, 0, &format!("upgrade wait {first} --done"));
         says(&dev, 0, &format!("upgrade wait {next}"), "restart ");
         ends(&dev, 0, &format!("upgrade wait {next} --cancel"));
     }

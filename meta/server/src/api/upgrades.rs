@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use cairn_api::admin::*;
-use cairn_meta::convert::invalid;
 use cairn_meta::limits::RESTART_RESERVED_MS;
 use cairn_meta::queries::upgrade::upgrade;
 use cairn_meta::state::cluster::restarts::{CancelRestart, ReserveRestart};
@@ -28,26 +27,16 @@ async fn get_upgrade(call: Call, request: GetUpgradeRequest) -> Result<Upgrade, 
 
 async fn reserve_restart(call: Call, request: ReserveRestartRequest) -> Result<Restart, Status> {
     let servers = call.read(move |cluster, _| cluster.servers_on(&request.host)).await?;
-    let mut reservation = ReserveRestart {
+    let reservation = ReserveRestart {
         servers: servers.clone(),
         token: request.token,
         duration_ms: RESTART_RESERVED_MS,
         allow_pause: request.allow_pause,
+        ends_with_restart: request.ends_with_restart,
         unresponsive: BTreeSet::new(),
     };
     let reserved = call.propose(
-        move |cluster, _| {
-            if reservation.token == 0 {
-                return Err(invalid("a restart reservation requires a random `token`"));
-            }
-            if !cluster.state.has_granted(&reservation) {
-                cluster.check_restart_of(&reservation)?;
-            }
-            reservation
-                .unresponsive
-                .extend(cluster.leader.unresponsive(cluster.state, cluster.now));
-            Ok(reservation.into())
-        },
+        move |cluster, _| cluster.restart_command(reservation),
         move |_, cluster| cluster.describe_restart(&servers),
     );
     reserved.await
@@ -57,6 +46,7 @@ async fn cancel_restart(call: Call, request: CancelRestartRequest) -> Result<Res
     let servers = call.read(move |cluster, _| cluster.servers_on(&request.host)).await?;
     let cancel = CancelRestart {
         servers: servers.clone(),
+        is_done: request.done,
     };
     call.propose(
         |_, _| Ok(cancel.into()),

@@ -295,7 +295,7 @@ impl State {
             return Ok(Outcome::Done);
         };
         self.upgrade.ready_ms.take_if(|_| program.level <= self.feature_level);
-        self.upgrade.reserved.remove(&Server::Meta(member));
+        self.note_restart(time_ms, Server::Meta(member));
         if let Some(old) = self.upgrade.members.insert(member, program) {
             self.note_version(
                 time_ms,

@@ -85,6 +85,13 @@ fn reserve(token: u64, servers: &[Server]) -> ReserveRestart {
     }
 }
 
+fn done(servers: &[Server]) -> CancelRestart {
+    CancelRestart {
+        servers: servers.iter().copied().collect(),
+        is_done: true,
+    }
+}
+
 const fn storage(id: u64) -> Server {
     Server::Node(NodeId(id))
 }
@@ -155,6 +162,7 @@ fn upgrade_does_not_finish_while_a_host_may_return() {
     fixture
         .apply(CancelRestart {
             servers: [storage(1)].into(),
+            is_done: false,
         })
         .unwrap();
     fixture.apply(FINISH).unwrap();
@@ -195,6 +203,7 @@ fn restart_reservations_never_overlap_on_a_host_a_replica_group_or_the_raft_grou
     for server in [host(1), host(2)].concat() {
         assert_eq!(fixture.refused(reserve(8, &[server])), Code::WouldStop, "{server:?}");
     }
+    fixture.apply(done(&host(1))).unwrap();
     fixture.apply(node_at(1, NEW)).unwrap();
     assert_eq!(fixture.refused(reserve(8, &host(2))), Code::WouldStop);
     fixture.apply(member_at(1, NEW)).unwrap();
@@ -203,12 +212,67 @@ fn restart_reservations_never_overlap_on_a_host_a_replica_group_or_the_raft_grou
     fixture
         .apply(CancelRestart {
             servers: host(2).into(),
+            is_done: false,
         })
         .unwrap();
     assert!(!fixture.0.is_in_maintenance(&device(2)));
     fixture.apply(reserve(9, &[Server::Meta(1)])).unwrap();
     fixture.apply(fixture.0.due_expiry(1005).unwrap()).unwrap();
     fixture.apply(reserve(10, &host(2))).unwrap();
+}
+
+#[test]
+fn reservation_is_ended_by_its_caller_and_not_by_a_crash_or_the_end_of_a_maintenance() {
+    let end_maintenance = SetMaintenance {
+        node: NodeId(1),
+        duration_ms: 0,
+        force: false,
+        unresponsive: Vec::new(),
+    };
+    for (own, other, crash) in [
+        (storage(1), storage(2), node_at(1, OLD)),
+        (Server::Meta(1), Server::Meta(2), member_at(1, OLD)),
+    ] {
+        let mut fixture = ready();
+        fixture.apply(joiner(2, NEW)).unwrap();
+        let mut in_container = Fixture(fixture.0.clone());
+        fixture.apply(reserve(7, &[own])).unwrap();
+        fixture.apply(crash.clone()).unwrap();
+        fixture.apply(end_maintenance.clone()).unwrap();
+        let refusal = fixture.apply(reserve(8, &[other])).unwrap_err();
+        assert!(refusal.message.contains("--done"), "{refusal}");
+        assert_eq!(fixture.0.is_in_maintenance(&device(1)), own == storage(1));
+        fixture.apply(done(&[own])).unwrap();
+        fixture.apply(reserve(8, &[other])).unwrap();
+
+        let hook = ReserveRestart {
+            ends_with_restart: true,
+            ..reserve(7, &[own])
+        };
+        in_container.apply(hook).unwrap();
+        in_container.apply(crash).unwrap();
+        in_container.apply(reserve(8, &[other])).unwrap();
+    }
+}
+
+#[test]
+fn host_maintenance_counts_a_reserved_metadata_server_as_stopped() {
+    let mut fixture = Fixture::new(0);
+    (2..=3).for_each(|id| drop(fixture.apply(joiner(id, OLD)).unwrap()));
+    let maintenance = StartHostMaintenance {
+        host: "h2".into(),
+        processes: crate::state::hosts::HostProcesses {
+            members: [(2, 0)].into(),
+            ..Default::default()
+        },
+        duration_ms: 1000,
+        force: false,
+        unresponsive: [].into(),
+        down_members: [].into(),
+    };
+    Fixture(fixture.0.clone()).apply(maintenance.clone()).unwrap();
+    fixture.apply(reserve(7, &[Server::Meta(1)])).unwrap();
+    assert_eq!(fixture.refused(maintenance), Code::WouldStop);
 }
 
 #[test]

@@ -72,9 +72,10 @@ impl State {
         self.processes_in_maintenance().any(|it| it.members.contains_key(&id))
     }
 
-    /// Returns whether the host of node `id` is in maintenance.
-    pub(crate) fn is_node_in_host_maintenance(&self, id: NodeId) -> bool {
-        self.processes_in_maintenance().any(|it| it.nodes.contains_key(&id))
+    /// Returns the host of node `id` with its window, if that host is in maintenance.
+    pub(crate) fn host_maintenance_of(&self, id: NodeId) -> Option<(&String, &MaintenanceWindow)> {
+        let mut windows = self.hosts.maintenance.iter();
+        windows.find(|(_, window)| window.processes.nodes.contains_key(&id))
     }
 
     /// Returns whether a mover of backup store `store` runs on a host in maintenance.
@@ -103,9 +104,8 @@ impl State {
         if !stopped.is_empty() {
             return refuse(format!("{} would become unavailable", self.name_volumes(&stopped)));
         }
-        let is_away = |id: u64| {
-            members.contains_key(&id) || command.down_members.contains(&id) || self.is_member_in_maintenance(id)
-        };
+        let is_away =
+            |id: u64| members.contains_key(&id) || command.down_members.contains(&id) || self.may_member_stop(id);
         let staying = self.members().keys().filter(|id| !is_away(**id)).count();
         if !members.is_empty() && staying * 2 <= self.members().len() {
             let all = self.members().len();
@@ -141,9 +141,7 @@ impl State {
             }
         }
         for id in processes.nodes.keys() {
-            if let Some(node) = self.nodes.get_mut(id) {
-                node.maintenance_until_ms = Some(until_ms);
-            }
+            self.set_maintenance_end(*id, Some(until_ms));
         }
         self.hosts
             .maintenance
@@ -178,10 +176,8 @@ impl State {
             return;
         };
         for id in window.processes.nodes.keys() {
-            if let Some(node) = self.nodes.get_mut(id) {
-                node.maintenance_until_ms
-                    .take_if(|until_ms| *until_ms <= window.until_ms);
-            }
+            let until_ms = self.nodes.get(id).and_then(|node| node.maintenance_until_ms);
+            self.set_maintenance_end(*id, until_ms.filter(|it| *it > window.until_ms));
         }
         let details = EventDetails::HostMaintenanceEnded { host: host.to_string() };
         self.log_event(Event::new(time_ms, details).with_cause(cause));

@@ -9,6 +9,7 @@ use crate::limits::{
     ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, DEVICES_PER_PRINCIPAL_MAX, NAME_BYTES_MAX, NODES_MAX,
     NODES_PER_PRINCIPAL_MAX, REPORTS_MAX, TEXT_BYTES_MAX,
 };
+use crate::state::cluster::restarts::Server;
 use crate::state::cluster::upgrade::ProcessRef;
 use crate::state::command::{DeviceRegistration, DeviceReport, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventCause, EventDetails};
@@ -74,12 +75,9 @@ impl State {
             }
         };
         if self.nodes.get(&id).is_some_and(|node| node.run != command.run) {
+            self.note_restart(time_ms, Server::Node(id));
             // The maintenance of a host lasts until its replicas have caught up (rule HO2).
-            if self.is_node_in_host_maintenance(id) {
-                self.upgrade
-                    .reserved
-                    .remove(&crate::state::cluster::restarts::Server::Node(id));
-            } else {
+            if self.host_maintenance_of(id).is_none() {
                 self.end_maintenance(time_ms, id, EventCause::NodeBack);
             }
             let old = self.nodes[&id].version.clone();

@@ -291,8 +291,7 @@ impl State {
             let unresponsive: BTreeSet<&DeviceId> = command.unresponsive.iter().collect();
             self.check_may_stop(id, |_, device| !unresponsive.contains(device))?;
         }
-        let node = self.nodes.get_mut(&id).expect("it was just there");
-        node.maintenance_until_ms = Some(time_ms.saturating_add(command.duration_ms));
+        self.set_maintenance_end(id, Some(time_ms.saturating_add(command.duration_ms)));
         let details = EventDetails::MaintenanceBegan {
             node: name,
             duration_ms: command.duration_ms,
@@ -302,9 +301,11 @@ impl State {
     }
 
     pub(super) fn end_maintenance(&mut self, time_ms: u64, id: NodeId, cause: EventCause) {
-        self.upgrade.reserved.remove(&Server::Node(id));
-        if let Some(node) = self.nodes.get_mut(&id)
-            && node.maintenance_until_ms.take().is_some()
+        let was_in_maintenance = self.node(id).is_ok_and(|node| node.maintenance_until_ms.is_some());
+        self.set_maintenance_end(id, None);
+        if let Some(node) = self.nodes.get(&id)
+            && was_in_maintenance
+            && node.maintenance_until_ms.is_none()
         {
             let details = EventDetails::MaintenanceEnded {
                 node: node.name.clone(),

@@ -37,3 +37,9 @@
         argv: "{{ ['systemctl', 'try-restart', 'cairn-mover', 'cairn-console']
           + (['cairn-meta', 'cairn-node'] if cairn_is_needed else []) }}"
       when: cairn_others | length > 0
+
+    - name: End the reservation of the restart
+      ansible.builtin.command:
+        argv: [cairn, upgrade, wait, "{{ cairn_name }}", --done]
+      delegate_to: "{{ cairn_admin_host }}"
+      when: cairn_is_needed

@@ -14,6 +14,7 @@ use cairn_storage_node::driver::DeviceError;
 use cairn_storage_node::process::NodeError;
 use cairn_storage_node::process::format::{ExistingContent, FormatPlan};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags};
+use rustix::io::Errno;
 
 use crate::commands::device::local::retry_while_in_use;
 
@@ -22,10 +23,32 @@ const EDGE_BYTES: u64 = 1 << 20;
 /// Bytes that one request zeroes on a disk that can't discard.
 const WRITE_BYTES: u64 = 4 << 20;
 
+/// Why a disk was not erased.
+pub(super) enum Unerased {
+    /// The disk is gone or returns I/O errors, so no command can erase it.
+    Dead(io::Error),
+    Failed(Failure),
+}
+
+/// Returns whether `error` means that a disk is gone or broken, and not just busy or off limits.
+fn is_dead(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    // A disk that the kernel has taken offline has no blocks.
+    error.kind() == io::ErrorKind::UnexpectedEof
+        || matches!(
+            errno,
+            Some(Errno::NOENT | Errno::IO | Errno::NXIO | Errno::NODEV | Errno::NOMEDIUM)
+        )
+}
+
 /// Makes every byte of the device at `path` read as zero. Refuses a disk that is not blank and does not belong to
 /// `cluster`.
-pub(super) fn erase(path: &Path, cluster: Option<&str>) -> Result<(), Failure> {
-    let failed = |why: String| Failure::failed(format!("can't erase {}: {why}", path.display()));
+pub(super) fn erase(path: &Path, cluster: Option<&str>) -> Result<(), Unerased> {
+    let probe = File::open(path).and_then(|file| file.read_exact_at(&mut [0; BLOCK_BYTES], 0));
+    if let Some(error) = probe.err().filter(is_dead) {
+        return Err(Unerased::Dead(error));
+    }
+    let failed = |why: String| Unerased::Failed(Failure::failed(format!("can't erase {}: {why}", path.display())));
     let is_in_use = |error: &NodeError| {
         matches!(
             error,
@@ -49,9 +72,12 @@ pub(super) fn erase(path: &Path, cluster: Option<&str>) -> Result<(), Failure> {
             "To make it blank anyway, run `cairn device format {} --blank`.",
             quote_path(path)
         );
-        return Err(Failure::new(FailureKind::Refused, what).hint(hint));
+        return Err(Unerased::Failed(Failure::new(FailureKind::Refused, what).hint(hint)));
     }
-    zero_between_edges(path).map_err(|error| failed(error.to_string()))?;
+    zero_between_edges(path).map_err(|error| match is_dead(&error) {
+        true => Unerased::Dead(error),
+        false => failed(error.to_string()),
+    })?;
     open()?.clear().map(drop).map_err(|error| failed(error.to_string()))
 }
 

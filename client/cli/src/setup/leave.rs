@@ -18,6 +18,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::erase::Unerased;
 use super::host::{Host, Service};
 use super::{erase, steps};
 use crate::args::Global;
@@ -120,21 +121,30 @@ pub(super) fn run(global: &Global, args: &Leave) -> Result<(), Failure> {
     }
     let say = |text: &str| if global.json { Ok(()) } else { output::print(text) };
     let descriptions = Vec::from_iter(steps.iter().map(|step| step.describe(&host)));
-    let mut unerased = None;
+    let mut erase_failure = None;
+    let mut dead = Vec::new();
     for (step, description) in steps.iter().zip(&descriptions) {
         say(&format!("{}{description}\n", if args.dry_run { "would " } else { "" }))?;
-        match (!args.dry_run).then(|| step.apply(&host, &departure)) {
-            // A dead disk must not leave the data on the others.
-            Some(Err(failure)) if matches!(step, Step::Erase(_)) => unerased = unerased.or(Some(failure)),
-            Some(Err(failure)) => return Err(super::with_rerun_hint(failure)),
-            Some(Ok(())) | None => {}
+        match step {
+            _ if args.dry_run => {}
+            // One disk that can't be erased must not leave the data on the others.
+            Step::Erase(path) => match erase::erase(path, departure.cluster.as_deref()) {
+                Ok(()) => {}
+                Err(Unerased::Failed(failure)) => erase_failure = erase_failure.or(Some(failure)),
+                Err(Unerased::Dead(error)) => {
+                    warn_of_dead_disk(path, &error);
+                    dead.push(path);
+                }
+            },
+            _ => step.apply(&host, &departure).map_err(super::with_rerun_hint)?,
         }
     }
-    if let Some(failure) = unerased {
+    if let Some(failure) = erase_failure {
         return Err(failure.add_hint("The host has left its cluster all the same.".to_string()));
     }
     let unerased = if args.erase { &[][..] } else { &departure.devices[..] };
-    if !args.dry_run && unerased.is_empty() {
+    // The record lets a later run erase a disk that has returned.
+    if !args.dry_run && unerased.is_empty() && dead.is_empty() {
         steps::remove(&host.departure())?;
     }
     let kept = Vec::from_iter(
@@ -143,7 +153,7 @@ pub(super) fn run(global: &Global, args: &Leave) -> Result<(), Failure> {
             .chain(unerased),
     );
     let changed = !steps.is_empty() && !args.dry_run;
-    let result = json!({ "changed": changed, "steps": descriptions, "kept": kept });
+    let result = json!({ "changed": changed, "steps": descriptions, "kept": kept, "not_erased": dead });
     output::show(global.json, &result, || {
         let mut text = String::from_iter(kept.iter().map(|path| format!("keep {}\n", path.display())));
         if !args.dry_run {
@@ -154,6 +164,14 @@ pub(super) fn run(global: &Global, args: &Leave) -> Result<(), Failure> {
         }
         text
     })
+}
+
+fn warn_of_dead_disk(path: &Path, error: &std::io::Error) {
+    output::print_stderr(format!(
+        "warning: {} was not erased, because it is dead or gone ({error}). It may still contain data: destroy the \
+         disk, or reconnect it and run this command again",
+        path.display()
+    ));
 }
 
 /// Returns the recorded decision to leave, or checks that this host may leave and makes a new one.
@@ -367,7 +385,7 @@ impl Step {
                 let renamed = fs::rename(&path, path.with_extension("toml.old"));
                 unwritable(&path, renamed.and_then(|()| fs::File::open(host.etc())?.sync_all()))
             }
-            Step::Erase(path) => erase::erase(path, departure.cluster.as_deref()),
+            Step::Erase(_) => unreachable!("`run` erases, because it goes on after a failure"),
         }
     }
 }

@@ -294,6 +294,25 @@ fn setup_leave_can_be_rerun_after_kill_at_any_step_and_never_erases_foreign_disk
 }
 
 #[test]
+fn setup_leave_succeeds_with_a_dead_disk_and_erases_it_when_it_is_back() {
+    let network = Loopback::lease();
+    let host = Host::new(&network, 1);
+    host.setup("new --device disk").expect_success();
+    let cluster = host.credential("meta").cluster;
+    host.cairn(&format!("device format disk --cluster {cluster}"))
+        .expect_success();
+    fs::rename(host.path("disk"), host.path("pulled")).unwrap();
+    let leave = "setup leave --prefix . --yes --erase --force --json";
+    let left = host.cairn(leave).expect_success();
+    assert!(left.err.contains("disk was not erased"), "{left:?}");
+    assert!(!left.out.contains("\"not_erased\": []"), "{left:?}");
+
+    fs::rename(host.path("pulled"), host.path("disk")).unwrap();
+    ends(host.cairn(leave), 0, "\"not_erased\": []");
+    ends(host.setup("new --device disk --dry-run"), 0, "is empty");
+}
+
+#[test]
 fn setup_refresh_updates_credentials_of_stopped_services_during_root_key_rotation() {
     let network = Loopback::lease();
     let mut host = Host::new(&network, 1);

@@ -109,7 +109,8 @@ fn device_problem(cluster: &ClusterView<'_>, id: &DeviceId, device: &Device) -> 
 /// Returns advice for the operator on the next step to remove the lost device `id`. Suggests a command only if meta
 /// would accept it now.
 fn removal_advice(cluster: &ClusterView<'_>, id: &DeviceId) -> String {
-    let unresponsive = || cluster.leader.unresponsive(cluster.state, cluster.now);
+    let (leader, now) = (cluster.leader, cluster.now);
+    let unresponsive = || leader.without_resting(leader.unresponsive(cluster.state, now), now);
     if cluster.state.replicas_on_device(*id).next().is_none() {
         format!("run `cairn device remove {}`", id.uuid)
     } else if cluster.state.devices().len() > EAGER_DEVICES_MAX {

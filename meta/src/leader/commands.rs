@@ -50,10 +50,12 @@ impl Leader {
             | Command::Volume(VolumeCommand::CloneHead(command::CloneHead { volume, .. })) => {
                 volume.unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
-            Command::Volume(VolumeCommand::GrowVolume(command::GrowVolume { unresponsive, .. }))
-            | Command::Node(NodeCommand::DrainNode(command::DrainNode { unresponsive, .. }))
-            | Command::Node(NodeCommand::DrainDevice(command::DrainDevice { unresponsive, .. })) => {
+            Command::Volume(VolumeCommand::GrowVolume(command::GrowVolume { unresponsive, .. })) => {
                 unresponsive.extend(self.known_unresponsive(state, cx.now)?);
+            }
+            Command::Node(NodeCommand::DrainNode(command::DrainNode { unresponsive, .. }))
+            | Command::Node(NodeCommand::DrainDevice(command::DrainDevice { unresponsive, .. })) => {
+                unresponsive.extend(self.without_resting(self.known_unresponsive(state, cx.now)?, cx.now));
             }
             Command::Mirror(MirrorCommand::CreateMirror(command::CreateMirror { unresponsive, .. }))
             | Command::Mirror(MirrorCommand::BeginPoint(command::BeginPoint { unresponsive, .. }))

@@ -316,6 +316,13 @@ impl Leader {
         Ok(self.unresponsive(state, now))
     }
 
+    /// Returns the devices of `unresponsive` that are really down or failed, and not only in maintenance. A drain
+    /// decides by itself which of the others it may use (rule HO8).
+    pub(crate) fn without_resting(&self, mut unresponsive: Vec<DeviceId>, now: Time) -> Vec<DeviceId> {
+        unresponsive.retain(|id| !self.is_served(id, now) || self.report(id).is_some_and(|it| it.failed));
+        unresponsive
+    }
+
     /// Like [`known_unresponsive`](Self::known_unresponsive), but a large cluster caches the result for a second across
     /// volume creations. A device that fails within that second is no different from one that fails just after the
     /// creation.

@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cairn_api::admin::{self, SetHostMaintenanceRequest};
+use cairn_api::admin::{self, SetHostMaintenanceRequest, SetMaintenanceRequest};
 use cairn_proto::ids::{DeviceId, NodeId};
 
 use super::ClusterView;
 use crate::convert;
 use crate::limits::HOST_SETTLE_MS;
 use crate::state::Refusal;
-use crate::state::command::Command;
+use crate::state::command::{Command, SetMaintenance};
 use crate::state::hosts::{EndHostMaintenance, HostParts, HostProcesses, Inventory, StartHostMaintenance};
+use crate::state::model::DeviceState;
 
 impl ClusterView<'_> {
     /// Builds the command that starts or ends the maintenance of a host.
@@ -43,6 +44,26 @@ impl ClusterView<'_> {
             // Only the leader knows which replicas lack blocks.
             self.state
                 .check_host_may_stop(&command, |group, device| self.is_replica_healthy(group, device))?;
+        }
+        Ok(command.into())
+    }
+
+    /// Builds the command that starts or ends the maintenance of a node alone.
+    ///
+    /// # Errors
+    /// `would-stop`, or `busy` while a new leader does not know what is up.
+    pub fn node_maintenance_command(&self, request: &SetMaintenanceRequest) -> Result<Command, Refusal> {
+        let mut command = SetMaintenance {
+            node: NodeId(request.node_id),
+            duration_ms: request.duration_ms,
+            force: request.force,
+            unresponsive: Vec::new(),
+        };
+        if command.duration_ms > 0 && !command.force {
+            command.unresponsive = self.leader.known_unresponsive(self.state, self.now)?;
+            // Only the leader knows which replicas lack blocks.
+            self.state
+                .check_may_stop(command.node, |group, device| self.is_replica_healthy(group, device))?;
         }
         Ok(command.into())
     }
@@ -115,8 +136,8 @@ impl ClusterView<'_> {
         let settle = Duration::from_millis(HOST_SETTLE_MS);
         let is_complete = |device: DeviceId| {
             let served = self.leader.term.observations.served_for(&device, self.now);
-            // The node is up, so a device that it does not serve is a problem that the operator must see.
-            let Some(served) = served else {
+            // The node is up, so a device that has failed or is missing is a problem that the operator must see.
+            let Some(served) = served.filter(|_| state.devices[&device].state == DeviceState::Active) else {
                 return self.is_settled(&device);
             };
             served >= settle

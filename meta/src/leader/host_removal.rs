@@ -87,7 +87,9 @@ impl ClusterView<'_> {
             parts: parts.clone(),
             drain,
             by_key_owner: caller.has_cluster_key(),
-            unresponsive: self.leader.unresponsive(self.state, self.now),
+            unresponsive: self
+                .leader
+                .without_resting(self.leader.unresponsive(self.state, self.now), self.now),
         };
         if request.cancel {
             return Ok(Some(drain(false).into()));

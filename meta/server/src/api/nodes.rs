@@ -266,26 +266,8 @@ async fn locate_device(call: Call, request: LocateDeviceRequest) -> Result<Locat
 
 async fn set_maintenance(call: Call, request: SetMaintenanceRequest) -> Result<Maintenance, Status> {
     let node = NodeId(request.node_id);
-    let duration_ms = request.duration_ms;
-    let force = request.force;
     let response = call.propose(
-        move |cluster, _| {
-            let mut unresponsive = Vec::new();
-            if duration_ms > 0 && !force {
-                unresponsive = cluster.leader.known_unresponsive(cluster.state, cluster.now)?;
-                // Only the leader knows which replicas lack blocks.
-                cluster
-                    .state
-                    .check_may_stop(node, |group, device| cluster.is_replica_healthy(group, device))?;
-            }
-            Ok(command::SetMaintenance {
-                node,
-                duration_ms,
-                force,
-                unresponsive,
-            }
-            .into())
-        },
+        move |cluster, _| cluster.node_maintenance_command(&request),
         move |_, cluster| maintenance_of(cluster.state, node),
     );
     response.await

@@ -102,9 +102,12 @@ impl AvailabilityMap {
         let standing = |id: &DeviceId, device: &crate::state::model::Device| match device.state {
             DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Availability::Lost,
             DeviceState::Active if view.is_served(id, now) => Availability::Up,
-            DeviceState::Active if state.is_in_maintenance(id) => Availability::Down,
+            DeviceState::Active if state.is_in_maintenance(id) && !view.is_alive(device.node, now) => {
+                Availability::Down
+            }
             // Draining a dead disk is how an operator ends the wait for it.
             DeviceState::Active if device.unresponsive && device.attributes.draining.is_some() => Availability::Lost,
+            DeviceState::Active if state.is_in_maintenance(id) => Availability::Down,
             DeviceState::Active if view.absence(id, device, now) >= timeout => Availability::Lost,
             DeviceState::Active => Availability::Down,
         };

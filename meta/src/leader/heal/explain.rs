@@ -406,7 +406,7 @@ impl<'a> Explainer<'a> {
         let found = match obstacles.fitting > 0 || examples.contains_key(&Obstacle::Busy) {
             true => turn,
             false => diagnosis("no-place", format!("no device can hold the replica: {obstacles}"))
-                .advise(self.suggest_remedy(id, &examples)),
+                .advise(format!("Add {}", self.state.suggest_place(id.volume, &examples))),
         };
         let message = format!("{cause}; {}", found.message);
         Diagnosis {
@@ -414,44 +414,6 @@ impl<'a> Explainer<'a> {
             obstacles,
             ..found
         }
-    }
-
-    /// Suggests how the operator can provide a device for a replica of group `id`. `examples` maps each reason for
-    /// rejecting a device to one device so rejected. The advice addresses the last entry, whose device came closest to
-    /// being eligible.
-    fn suggest_remedy(&self, id: GroupId, examples: &BTreeMap<Obstacle, DeviceId>) -> String {
-        let state = self.state;
-        let medium = state.medium_of(id.volume);
-        let other_way = examples.last_key_value().and_then(|(obstacle, id)| {
-            let node = state.node(state.devices()[id].node).ok()?;
-            let name = &node.name;
-            let uuid = id.uuid;
-            Some(match obstacle {
-                Obstacle::NotAdmitted => format!(
-                    "run `cairn access admit {}` on a metadata host, if that is a real host of yours",
-                    state.devices()[id].principal
-                ),
-                Obstacle::NoWeight => format!("run `cairn device set {uuid} --weight 100`"),
-                Obstacle::Draining if node.draining.is_some() => format!("run `cairn node undrain {name}`"),
-                Obstacle::Draining => format!("run `cairn device undrain {uuid}`"),
-                Obstacle::Down => format!("bring {} back online", state.describe_device(id)),
-                Obstacle::Unreachable => "repair the network path that `cairn status` names".to_string(),
-                Obstacle::Full | Obstacle::NoRoom => "delete unneeded volumes and snapshots".to_string(),
-                Obstacle::Labels => {
-                    format!("run `cairn node set {name} --label KEY=VALUE` with the labels of the profile")
-                }
-                Obstacle::Medium => format!(
-                    "run `cairn device set {uuid} --medium {}` if that disk is at least as fast",
-                    medium?
-                ),
-                _ => return None,
-            })
-        });
-        let domain = state.spread_of(&state.volumes()[&id.volume]).as_str();
-        format!(
-            "Add a {domain}{}",
-            other_way.map(|way| format!(", or {way}")).unwrap_or_default()
-        )
     }
 
     /// Explains the replica of group `id` on `device`, which is down and counts as lost in `remaining_ms`.

@@ -177,11 +177,14 @@ impl State {
                 group.in_sync.iter().filter(counts).count() >= usize::from(self.volumes[&volume].replicas)
             })
         };
-        for id in Outage::new(self, own.iter().copied(), &is_sound).stopped {
+        let outage = Outage::new(self, own.iter().copied(), &is_sound);
+        for &id in &outage.stopped {
             let why = match is_healthy(id) {
                 true if request.allow_pause => continue,
-                true => "it has too few replicas (see --allow-pause)",
-                false => "another replica is down, in maintenance, or not known to be in sync yet",
+                true => "it has too few replicas (see --allow-pause)".to_string(),
+                false => outage
+                    .advice_for(id)
+                    .unwrap_or_else(|| "wait until all its replicas are in sync".to_string()),
             };
             return must_wait(format!("I/O on volume `{}` would pause: {why}", self.volumes[&id].name));
         }

@@ -92,26 +92,30 @@ impl State {
     ) -> Result<(), Refusal> {
         self.check_not_recovering()?;
         let HostProcesses { nodes, members, .. } = &command.processes;
-        let refuse = |effect: String| {
-            let message = format!(
-                "{effect} without host `{}`: wait until the other hosts are online and out of maintenance, or use \
-                 --force",
-                command.host
-            );
+        let refuse = |effect: String, advice: &str| {
+            let message = format!("{effect} without host `{}`: {advice}, or use --force", command.host);
             Err(Refusal::new(Code::WouldStop, message))
         };
-        let stopped = Outage::new(self, self.devices_of_nodes(nodes.keys().copied()), is_sound).stopped;
-        if !stopped.is_empty() {
-            return refuse(format!("{} would become unavailable", self.name_volumes(&stopped)));
+        let outage = Outage::new(self, self.devices_of_nodes(nodes.keys().copied()), is_sound);
+        if !outage.stopped.is_empty() {
+            let effect = format!("{} would become unavailable", self.name_volumes(&outage.stopped));
+            return refuse(effect, outage.advice().as_deref().unwrap_or("drain its node"));
         }
         let is_away =
             |id: u64| members.contains_key(&id) || command.down_members.contains(&id) || self.may_member_stop(id);
         let staying = self.members().keys().filter(|id| !is_away(**id)).count();
         if !members.is_empty() && staying * 2 <= self.members().len() {
             let all = self.members().len();
-            return refuse(format!(
-                "the metadata servers would lose quorum ({staying} of {all} left)"
-            ));
+            let effect = format!("the metadata servers would lose quorum ({staying} of {all} left)");
+            let advice = match self
+                .members()
+                .keys()
+                .any(|id| !members.contains_key(id) && is_away(*id))
+            {
+                true => "wait until the other metadata servers are up, and neither in maintenance nor reserved",
+                false => "add a host with the role meta",
+            };
+            return refuse(effect, advice);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use cairn_proto::ids::*;
 use crate::state::command::{DrainDevice, DrainNode};
 use crate::state::events::{Event, EventCause, EventDetails};
 use crate::state::model::{Drain, Group, State};
-use crate::state::placement::{Obstacle, SpareSelector};
+use crate::state::placement::SpareSelector;
 use crate::state::{Outcome, Refusal};
 
 impl State {
@@ -115,7 +115,6 @@ impl State {
         let mut rests: BTreeMap<DeviceId, u64> = BTreeMap::new();
         for (group_id, group, device) in copies.filter(counted) {
             all += 1;
-            let volume = &self.volumes[&group_id.volume];
             // A replica that is still being filled has not reached its final size, so the used bytes do not bound it.
             let mut unbounded = u64::MAX;
             let rest = match group.in_sync.contains(&device) {
@@ -125,23 +124,28 @@ impl State {
             let vacancy = spares.vacancy(*group_id, device).within(rest);
             if spares.choose_uncached(&vacancy, |_| true).is_none() {
                 stuck += 1;
-                first.get_or_insert_with(|| (group_id.index, volume, spares.obstacles(&vacancy, |_| true).0));
+                first.get_or_insert_with(|| (*group_id, device, spares.obstacles(&vacancy, |_| true)));
             }
         }
-        let Some((index, volume, obstacles)) = first else {
+        let Some((group, leaving, (obstacles, mut examples))) = first else {
             return Ok(());
         };
+        // Cancelling the very drain that is requested would not help it.
+        let node_of = |id: &DeviceId| self.devices[id].node;
+        let is_leaving = self
+            .nodes
+            .get(&node_of(&leaving))
+            .is_some_and(|it| it.draining.is_some());
+        examples.retain(|_, id| !is_leaving || node_of(id) != node_of(&leaving));
+        let (index, volume) = (group.index, &self.volumes[&group.volume]);
         let spread = self.spread_of(volume).as_str();
-        let remedy = match obstacles.counts.contains_key(&Obstacle::NotAdmitted) {
-            true => "admit the new nodes with `cairn access admit`",
-            false => "add a node or start the nodes that are down",
-        };
+        let remedy = self.suggest_place(group.volume, &examples);
         Err(Refusal::new(
             Code::NotEnoughDevices,
             format!(
                 "cannot drain {what}: for {stuck} of its {all} replicas (first: group {index} of volume `{}`), no \
                  other device is online, has enough free space, and is on a different {spread} than the other \
-                 replicas ({obstacles}); {remedy}, and try again",
+                 replicas ({obstacles}); add {remedy}, and try again",
                 volume.name
             ),
         ))

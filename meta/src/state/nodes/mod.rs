@@ -182,6 +182,25 @@ impl State {
         node.is_some_and(|node| node.maintenance_until_ms.is_some())
     }
 
+    /// Describes the end of the maintenance of node `id` and how to bring it about, in words that follow "until".
+    pub(crate) fn describe_maintenance_end(&self, id: NodeId) -> String {
+        let name = self.nodes.get(&id).map_or("?", |node| &node.name);
+        match self.host_maintenance_of(id) {
+            Some((host, _)) => {
+                format!("host `{host}` is out of maintenance (to end it, run `cairn host maintenance {host} --end`)")
+            }
+            None if self.upgrade.reserved.contains_key(&Server::Node(id)) => {
+                format!(
+                    "a reserved restart is over: {}",
+                    self.describe_reservation(Server::Node(id))
+                )
+            }
+            None => {
+                format!("node `{name}` is out of maintenance (to end it, run `cairn node maintenance {name} --end`)")
+            }
+        }
+    }
+
     pub(super) fn remove_node(&mut self, time_ms: u64, command: &RemoveNode) -> Result<Outcome, Refusal> {
         let id = command.node;
         let name = self.node(command.node)?.name.clone();
@@ -255,16 +274,14 @@ impl State {
     /// `would-stop`.
     pub fn check_may_stop(&self, node: NodeId, is_sound: impl Fn(GroupId, &DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let stopped = Outage::new(self, self.devices_of(node).map(|(id, _)| *id), is_sound).stopped;
-        let Some(first) = stopped.first() else { return Ok(()) };
-        let others = match stopped.len() - 1 {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
+        let outage = Outage::new(self, self.devices_of(node).map(|(id, _)| *id), is_sound);
+        if outage.stopped.is_empty() {
+            return Ok(());
+        }
         let text = format!(
-            "volume `{}`{others} would become unavailable without this node: wait until the other nodes are online \
-             and out of maintenance, drain this node, or use --force",
-            self.volumes[first].name
+            "{} would become unavailable without this node: {}, or use --force",
+            self.name_volumes(&outage.stopped),
+            outage.advice().as_deref().unwrap_or("drain this node")
         );
         Err(Refusal::new(Code::WouldStop, text))
     }

@@ -5,6 +5,7 @@
 //! failures would lose a volume. With few sets, hardly any three do. The bound is not lower because all devices that
 //! share a set with a dead one help to rebuild its replicas.
 
+mod advice;
 mod rule;
 mod site;
 mod spares;

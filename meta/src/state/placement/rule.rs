@@ -27,6 +27,8 @@ pub(crate) enum Obstacle {
     NoRoom,
     Floors,
     Down,
+    /// The device's node is up, but in maintenance, so it may stop at any moment.
+    Maintenance,
     /// A failing network path would keep the replica from being filled.
     Unreachable,
     Draining,
@@ -50,7 +52,8 @@ impl Obstacle {
             Obstacle::Full => ("full", "at least 90 % full"),
             Obstacle::NoRoom => ("no-room", "without enough free space"),
             Obstacle::Floors => ("floors", "without spare IOPS for the volume's floor"),
-            Obstacle::Down => ("down", "down or in maintenance"),
+            Obstacle::Down => ("down", "down"),
+            Obstacle::Maintenance => ("maintenance", "in maintenance"),
             Obstacle::Unreachable => ("unreachable", "behind a failing network path"),
             Obstacle::Draining => ("draining", "draining"),
             Obstacle::NoWeight => ("weight", "at weight 0"),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::ids::{DeviceId, Generation, GroupId, VolumeId};
+use cairn_proto::ids::{DeviceId, Generation, GroupId, NodeId, VolumeId};
 
 use super::{Obstacle, Obstacles, PlacementRule, Site, devices_from_random, load};
 use crate::limits::{CLOSED_PERCENT, COPYSETS_PER_DEVICE, FULL_PERCENT, PLACEMENT_SAMPLE};
@@ -86,6 +86,9 @@ pub(crate) struct Vacancy<'a> {
     overrules_operator: bool,
     /// If set, the spare must be able to guarantee the minimum IOPS (floor) of this volume.
     floor_of: Option<VolumeId>,
+    /// The node of the device being replaced, if that is in maintenance. The group must do without that node anyway, so
+    /// its other devices may take the replica (rule HO8).
+    resting_node: Option<NodeId>,
 }
 
 impl<'a> SpareSelector<'a> {
@@ -179,17 +182,19 @@ impl<'a> SpareSelector<'a> {
     pub(crate) fn check_eligible(&self, vacancy: &Vacancy<'a>, id: &DeviceId) -> Result<(), Obstacle> {
         Obstacle::Member.when(!vacancy.is_new(id))?;
         let kept_bytes = (self.kept_replicas)(vacancy.group).get(id).copied().unwrap_or(0);
-        self.check_device_fit(vacancy, id, &self.state.devices[id], kept_bytes)?;
+        self.check_device_fit(vacancy, id, &self.state.devices[id], kept_bytes, vacancy.resting_node)?;
         Obstacle::Unreachable.when((self.is_unreachable)(vacancy.group, id))
     }
 
-    /// Checks the requirements of `vacancy` for a device that already stores `kept_bytes` of the replica.
+    /// Checks the requirements of `vacancy` for a device that already stores `kept_bytes` of the replica. The
+    /// maintenance of `resting_node` does not count.
     fn check_device_fit(
         &self,
         vacancy: &Vacancy<'a>,
         id: &DeviceId,
         device: &Device,
         kept_bytes: u64,
+        resting_node: Option<NodeId>,
     ) -> Result<(), Obstacle> {
         let state = self.state;
         let site = Site::on(state, device.node, id).ok_or(Obstacle::Unusable)?;
@@ -207,8 +212,8 @@ impl<'a> SpareSelector<'a> {
         )?;
         let admits = |volume| state.admits_floor(id, Some(volume), state.volumes[&volume].qos.floor());
         Obstacle::Floors.when(!vacancy.floor_of.is_none_or(admits))?;
-        // A node in maintenance may stop at any moment.
-        Obstacle::Down.when((self.is_down)(id) || state.is_in_maintenance(id))?;
+        Obstacle::Down.when((self.is_down)(id))?;
+        Obstacle::Maintenance.when(state.is_in_maintenance(id) && resting_node != Some(device.node))?;
         let incoming = self.incoming.get(id).copied().unwrap_or_default();
         let more = incoming
             .reserved_bytes
@@ -314,7 +319,12 @@ impl<'a> SpareSelector<'a> {
 
     /// Whether an earlier scan, and a look at the devices that it has skipped, show that no device fits `vacancy`.
     fn is_ruled_out(&self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> bool {
-        let fits = |id: &DeviceId| may(id) && self.check_device_fit(vacancy, id, &self.state.devices[id], 0).is_ok();
+        let fits = |id: &DeviceId| {
+            may(id)
+                && self
+                    .check_device_fit(vacancy, id, &self.state.devices[id], 0, None)
+                    .is_ok()
+        };
         self.shortages
             .get(&(vacancy.rule, vacancy.level))
             .is_some_and(|shortage| {
@@ -349,7 +359,8 @@ impl<'a> SpareSelector<'a> {
     fn search(&mut self, vacancy: &Vacancy<'a>, may: &dyn Fn(&DeviceId) -> bool) -> Vec<DeviceId> {
         self.searches += 1;
         let state = self.state;
-        let fitting = |(id, device)| (may(id) && self.check_device_fit(vacancy, id, device, 0).is_ok()).then_some(*id);
+        let fitting =
+            |(id, device)| (may(id) && self.check_device_fit(vacancy, id, device, 0, None).is_ok()).then_some(*id);
         let all = devices_from_random(state, state.last_event(), self.searches);
         let mut found: Vec<DeviceId> = all.filter_map(fitting).take(PLACEMENT_SAMPLE).collect();
         if let Some(member) = vacancy.members.first().filter(|_| found.len() == PLACEMENT_SAMPLE) {
@@ -363,7 +374,8 @@ impl<'a> SpareSelector<'a> {
     }
 
     /// Returns the devices of `found` that suit the group. If there is none, returns the former members that have room
-    /// thanks to their old replica. They are the last resort, because that replica may consist of other blocks.
+    /// thanks to their old replica. They are the last resort, because that replica may consist of other blocks. So are
+    /// the devices of the node in maintenance that the replica leaves.
     fn candidates(
         &self,
         vacancy: &Vacancy<'a>,
@@ -373,7 +385,12 @@ impl<'a> SpareSelector<'a> {
         found.retain(|id| self.suits_group(vacancy, id));
         if found.is_empty() {
             let former = (self.kept_replicas)(vacancy.group).into_keys();
-            found.extend(former.filter(|id| may(id) && self.check_eligible(vacancy, id).is_ok()));
+            let beside = self.state.devices_of_nodes(vacancy.resting_node);
+            found.extend(
+                former
+                    .chain(beside)
+                    .filter(|id| may(id) && self.check_eligible(vacancy, id).is_ok()),
+            );
         }
         found
     }
@@ -464,6 +481,9 @@ impl<'a> Vacancy<'a> {
             no_closer_than: None,
             overrules_operator: false,
             floor_of: None,
+            resting_node: lost
+                .filter(|it| state.is_in_maintenance(it))
+                .map(|it| state.devices[&it].node),
         }
     }
 

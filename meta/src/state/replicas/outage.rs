@@ -76,6 +76,36 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
         true
     }
 
+    /// Says how to bring back a replica that the first of the `stopped` volumes lacks. Returns `None` if it lacks none,
+    /// and has too few in any case.
+    pub fn advice(&self) -> Option<String> {
+        self.advice_for(*self.stopped.first()?)
+    }
+
+    /// Like [`advice`](Self::advice), for any of the `stopped` volumes.
+    pub fn advice_for(&self, volume: VolumeId) -> Option<String> {
+        let state = self.state;
+        let groups = state
+            .groups_of(volume)
+            .map(|(index, it)| (GroupId { volume, index }, it));
+        let short = groups.filter(|(id, _)| self.remaining(*id).count() < self.needed(*id));
+        let mut absent = short.flat_map(|(id, group)| {
+            let is_absent = move |it: &&DeviceId| !self.devices.contains(it) && self.remaining(id).all(|r| r != *it);
+            group.listed_devices().filter(is_absent)
+        });
+        let device = absent.next()?;
+        Some(match state.is_in_maintenance(device) {
+            true => format!(
+                "wait until {}",
+                state.describe_maintenance_end(state.devices[device].node)
+            ),
+            false => format!(
+                "wait until the replica on {} is up and in sync, or rebuilt (`cairn explain heal` shows what it needs)",
+                state.describe_device(device)
+            ),
+        })
+    }
+
     fn remaining(&self, id: GroupId) -> impl Iterator<Item = &DeviceId> {
         self.state.groups[&id].in_sync.iter().filter(move |member| {
             !self.devices.contains(member)

@@ -339,6 +339,7 @@ impl<'a> Pool<'a> {
         for to in self.compared.iter().filter(|to| to.id != from.id) {
             let judge = |vacancy: &Vacancy<'a>| {
                 round.spares.check_eligible(vacancy, &to.id)?;
+                Obstacle::Maintenance.when(round.state.is_in_maintenance(&to.id))?;
                 Obstacle::Down.when(!round.is_steady(&to.id))?;
                 Obstacle::NoGain.when(!is_pair(from, to))?;
                 let gain = gain(from, to, vacancy.bytes, purpose, round.observations.planted)?;

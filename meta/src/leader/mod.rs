@@ -27,6 +27,8 @@ pub(crate) mod load;
 pub mod members;
 pub mod mirrors;
 pub mod nodes;
+#[cfg(test)]
+mod overlap_tests;
 mod paths;
 mod plugs;
 mod problem_log;

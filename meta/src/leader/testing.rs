@@ -24,7 +24,7 @@ use crate::state::model::Member;
 use crate::state::recovery::RecoveryParams;
 use crate::state::recovery::tests::restart;
 use crate::state::tests::{Fixture, device, node, registration};
-use crate::state::{Outcome, State, samples};
+use crate::state::{Outcome, Refusal, State, samples};
 
 /// Raft member id of the server under test.
 pub(crate) const OWN_ID: u64 = 1;
@@ -52,6 +52,8 @@ pub(crate) struct Rig {
     pub(crate) unix_ms: u64,
     /// The other metadata servers that send no Raft messages.
     pub(crate) stopped_members: BTreeSet<u64>,
+    /// How often another metadata server has restarted, by member id.
+    pub(crate) member_restarts: BTreeMap<u64, u64>,
     /// Milliseconds by which the wall clock of another metadata server is ahead, by member id.
     pub(crate) clock_skew_ms: BTreeMap<u64, u64>,
     /// Whether the leader's own proposals stay in flight, as they do while Raft can't commit.
@@ -107,6 +109,7 @@ impl Rig {
             now: Time::ZERO,
             unix_ms: 1_800_000_000_000,
             stopped_members: BTreeSet::new(),
+            member_restarts: BTreeMap::new(),
             clock_skew_ms: BTreeMap::new(),
             is_log_stalled: false,
             proposed: Vec::new(),
@@ -161,20 +164,24 @@ impl Rig {
 
     /// Prepares and applies an operator's command, which must succeed.
     pub(crate) fn apply(&mut self, command: impl Into<Command>) -> Outcome {
+        self.try_apply(command).unwrap()
+    }
+
+    /// Prepares and applies an operator's command.
+    pub(crate) fn try_apply(&mut self, command: impl Into<Command>) -> Result<Outcome, Refusal> {
         self.commit(None, &health::operator(), command.into())
     }
 
     /// Prepares and applies a command of `caller`, which must succeed.
     pub(crate) fn apply_as(&mut self, caller: &Caller, command: impl Into<Command>) -> Outcome {
         let access = self.call_as(caller, |_, _, access| access.clone());
-        self.commit(Some(caller.clone()), &access, command.into())
+        self.commit(Some(caller.clone()), &access, command.into()).unwrap()
     }
 
-    fn commit(&mut self, by: Option<Caller>, access: &Access, mut command: Command) -> Outcome {
-        self.call(|leader, cx| leader.prepare_command(cx, access, &mut command))
-            .unwrap();
+    fn commit(&mut self, by: Option<Caller>, access: &Access, mut command: Command) -> Result<Outcome, Refusal> {
+        self.call(|leader, cx| leader.prepare_command(cx, access, &mut command))?;
         let time_ms = self.unix_ms;
-        self.fixture.0.apply(&Logged { time_ms, by, command }).unwrap()
+        self.fixture.0.apply(&Logged { time_ms, by, command })
     }
 
     /// Creates a principal. `key` must be unique: nodes use their numbers.
@@ -337,7 +344,10 @@ impl Rig {
                 address,
                 directory,
                 unix_ms: self.unix_ms + self.clock_skew_ms.get(&id).unwrap_or(&0),
-                program: program(id),
+                program: Program {
+                    run: 1 + self.member_restarts.get(&id).unwrap_or(&0),
+                    ..program(id)
+                },
                 ..MemberInfo::default()
             };
             self.leader.handle_member_message(id, info, self.now);

@@ -491,6 +491,10 @@ macro_rules! commands {
             pub(super) const GENERATORS: &[fn(&mut super::properties::Source<'_>) -> Command] =
                 &[$($(|source| source.draw::<$name>("").into(),)*)*];
 
+            /// The name of each command.
+            #[cfg(test)]
+            pub(crate) const NAMES: &[&str] = &[$($(stringify!($name),)*)*];
+
             /// Returns the command's numeric tag in the Raft log, and its name for metrics.
             pub fn tag(&self) -> (u16, &'static str) {
                 match self { $($(Command::$subject($enum::$name(_)) => ($tag, stringify!($name)),)*)* }

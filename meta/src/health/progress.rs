@@ -76,8 +76,11 @@ pub(crate) fn drains(cluster: &ClusterView<'_>) -> Vec<Drain> {
         {
             drain.replicas_left += state.groups_on(device).len() as u64;
             drain.replicas_moving += moves.iter().filter(|moving| moving.from == *device).count() as u64;
-            let waiting = state.resolve(state.groups_on(device)).filter(|(.., group)| {
-                group.has(device) && group.moving.as_ref().is_none_or(|moving| moving.from != *device)
+            let waiting = state.resolve(state.groups_on(device)).filter(|(_, volume, group)| {
+                // A replica that was ejected stays listed until it has a successor too.
+                let listed = group.in_sync.len() + group.joining.len() + group.stale.len();
+                let is_needed = group.stale.contains(device) && listed <= usize::from(volume.desired_replicas());
+                (group.has(device) || is_needed) && group.moving.as_ref().is_none_or(|moving| moving.from != *device)
             });
             for ((group, ..), _) in waiting.zip(&mut searches) {
                 drain.replicas_without_place += u64::from(!conditions.has_spare(group, device));

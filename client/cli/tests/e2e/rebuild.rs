@@ -299,7 +299,7 @@ fn added_node_replaces_drained_one_under_load_at_full_redundancy() {
     let drain = |dev: &Dev| run(&mut dev.cairn(&["node", "drain", gone, "--yes"]));
     let refused = drain(&dev);
     assert!(
-        !refused.status.success() && refused.err.contains("add a node"),
+        !refused.status.success() && refused.err.contains("add a host"),
         "{refused:#?}"
     );
     assert_eq!(

@@ -102,12 +102,15 @@ impl AvailabilityMap {
         let standing = |id: &DeviceId, device: &crate::state::model::Device| match device.state {
             DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Availability::Lost,
             DeviceState::Active if view.is_served(id, now) => Availability::Up,
-            DeviceState::Active if state.is_in_maintenance(id) && !view.is_alive(device.node, now) => {
-                Availability::Down
+            // A maintenance stops the clock of the wait, so a drain would never get past a missing disk (rule HO8).
+            DeviceState::Active if state.is_in_maintenance(id) => {
+                match device.unresponsive && state.is_draining(id) && view.is_alive(device.node, now) {
+                    true => Availability::Lost,
+                    false => Availability::Down,
+                }
             }
             // Draining a dead disk is how an operator ends the wait for it.
             DeviceState::Active if device.unresponsive && device.attributes.draining.is_some() => Availability::Lost,
-            DeviceState::Active if state.is_in_maintenance(id) => Availability::Down,
             DeviceState::Active if view.absence(id, device, now) >= timeout => Availability::Lost,
             DeviceState::Active => Availability::Down,
         };

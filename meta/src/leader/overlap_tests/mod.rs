@@ -2,7 +2,8 @@
 //! a hint that lets it finish. The operator of these tests follows the hints to the letter, and never forces anything.
 //!
 //! `commands.rs` says which commands start such an operation, `hosts.rs` has the operations, `hints.rs` the operator's
-//! vocabulary, and `world.rs` the cluster. For another subject, implement [`Operation`], and give its commands an entry.
+//! vocabulary, and `world.rs` the cluster. For another subject, implement [`Operation`], and give its commands
+//! an entry.
 
 mod commands;
 mod hints;

@@ -302,7 +302,7 @@ fn one_of_three_metadata_hosts_is_not_removed_while_it_runs() {
     rig.replicate_to(2);
     let message = request_removal(&mut rig, remove("n1")).unwrap_err().message;
     assert!(
-        message.contains("add a host with the role meta") && message.contains("add a node"),
+        message.contains("add a host with the role meta") && message.contains("add a host, and try again"),
         "{message}"
     );
 }

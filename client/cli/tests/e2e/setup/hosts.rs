@@ -111,7 +111,7 @@ fn a_running_host_is_drained_and_loses_all_its_credentials() {
     drop(guest);
     await_host(&first, "host3", |host| host["volume_count"] == 0);
     let mut guest = Connection::open(&first.path("run/cairn/nbd.sock"), "vm").unwrap();
-    ends(first.cairn("host remove host3 --yes"), 6, "add a node");
+    ends(first.cairn("host remove host3 --yes"), 6, "add a host");
     ends(third.cairn("host remove host3 --yes"), 2, "on another metadata host");
 
     let mut fourth = Host::new(&network, 4);

@@ -81,7 +81,7 @@ fn drain_is_refused_if_replicas_have_no_target() {
     let refusal = drain(&mut story, 2, true).unwrap_err();
     assert_eq!(refusal.code, cairn_api::Code::NotEnoughDevices);
     assert!(
-        refusal.message.contains("`v`") && refusal.message.contains("add a node"),
+        refusal.message.contains("`v`") && refusal.message.contains("add a host, or run `cairn node undrain n5`"),
         "{refusal}"
     );
     assert!(story.fixture.0 == before, "nothing was changed");

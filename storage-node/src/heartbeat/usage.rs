@@ -98,6 +98,7 @@ fn progress(usage: &Usage, volume: VolumeId, id: u64) -> internal::CompactionPro
                 it.examined_blocks.min(blocks)
             }
         });
+        sum.left_blocks += pass.map_or(0, |it| it.left_blocks);
         sum.done &= pass.is_some_and(|it| it.is_done);
     }
     sum
@@ -165,6 +166,7 @@ mod tests {
                 compact: Some(CompactProgress {
                     request,
                     examined_blocks: 9,
+                    left_blocks: 3,
                     is_done: true,
                 }),
                 ..Default::default()
@@ -180,11 +182,11 @@ mod tests {
         let reported = |volume, second_request| {
             let usage = Usage::from([replica(0, 7), replica(1, second_request)]);
             let sum = pages(&usage, Some(&usage), vec![progress(&usage, VolumeId(volume), 7)])[0].compactions[0];
-            (sum.examined_blocks, sum.total_blocks, sum.done)
+            (sum.examined_blocks, sum.left_blocks, sum.total_blocks, sum.done)
         };
-        assert_eq!(reported(1, 6), (10, 20, false));
-        assert_eq!(reported(1, 7), (20, 20, true));
-        assert_eq!(reported(2, 6), (0, 0, true));
+        assert_eq!(reported(1, 6), (10, 3, 20, false));
+        assert_eq!(reported(1, 7), (20, 6, 20, true));
+        assert_eq!(reported(2, 6), (0, 0, 0, true));
     }
 
     #[test]

@@ -285,6 +285,8 @@ pub struct CompactProgress {
     pub request: u64,
     /// Number of the replica's volume blocks that the pass has visited.
     pub examined_blocks: u64,
+    /// Number of those blocks that the pass could not rewrite, for example for lack of space.
+    pub left_blocks: u64,
     /// Whether the pass has reached the end of the replica.
     pub is_done: bool,
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use cairn_api::admin;
 use cairn_api::internal::CompactionProgress;
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
+use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use cairn_proto::units::ByteSize;
 
 use crate::leader::{Context, Leader};
 use crate::limits::{COMPACTION_STALL_MS, COMPACTIONS_MAX};
@@ -81,7 +83,14 @@ impl Leader {
             let failure = obstacle.or(is_stalled.then_some(CompactionFailure::Stalled));
             let is_done = |device: &DeviceId| progress.devices.get(device).is_some_and(|it| it.done);
             if failure.is_some() || in_sync_devices(cx.state, volume).iter().all(is_done) {
-                let ended = EndedCompaction { id, failure };
+                let left = progress.devices.values().map(|it| it.left_blocks);
+                let left_bytes = left.fold(0, u64::saturating_add).saturating_mul(BLOCK_BYTES as u64);
+                let failure = failure.or((left_bytes > 0).then_some(CompactionFailure::Incomplete));
+                let ended = EndedCompaction {
+                    id,
+                    failure,
+                    left_bytes,
+                };
                 commands.push(EndCompaction { volume, ended }.into());
             }
         }
@@ -95,7 +104,10 @@ impl Leader {
                 id: ended.id,
                 running: false,
                 percent: if ended.failure.is_none() { 100 } else { 0 },
-                error: ended.failure.map(|it| it.to_string()),
+                error: ended.failure.map(|why| match ended.left_bytes {
+                    0 => why.to_string(),
+                    bytes => format!("{} of its replicas stay uncompressed, because {why}", ByteSize(bytes)),
+                }),
             });
         };
         let sum = |of: fn(&CompactionProgress) -> u64| {

@@ -62,6 +62,7 @@ fn report_progress(rig: &mut Rig, number: u8, id: u64, percent: u64) {
         examined_blocks: percent,
         total_blocks: 100,
         done: percent == 100,
+        left_blocks: 0,
     }];
     report(
         rig,
@@ -210,6 +211,26 @@ fn compaction_fails_if_a_replica_is_down_compression_is_off_or_it_stalls() {
         ));
     });
     fails(CompactionFailure::Stalled, |rig| rig.pass(COMPACTION_STALL_MS / 1000));
+}
+
+#[test]
+fn compaction_fails_and_reports_the_rest_if_a_device_has_left_blocks() {
+    let mut rig = compacting();
+    let id = policy(&mut rig, 1).compactions[&V.0];
+    for number in 1..=2 {
+        report_progress(&mut rig, number, id, 100);
+    }
+    let mut request = ReportUsageRequest::default();
+    request.compactions.push(CompactionProgress {
+        volume_id: V.0,
+        id,
+        done: true,
+        left_blocks: 512,
+        ..Default::default()
+    });
+    report(&mut rig, 3, request);
+    let error = shown(&mut rig).compaction.unwrap().error.unwrap();
+    assert!(error.starts_with("2 MiB") && error.contains("lack of space"), "{error}");
 }
 
 #[test]

@@ -44,6 +44,8 @@ numbered! {
         ReplicaDown = 4,
         /// The devices have made no progress for `COMPACTION_STALL_MS`.
         Stalled = 5,
+        /// A device could not rewrite some blocks.
+        Incomplete = 6,
     }
 }
 
@@ -72,6 +74,8 @@ record! {
         pub id: u64,
         /// `None` if all in-sync replicas have finished.
         pub failure: Option<CompactionFailure>,
+        /// Bytes that the devices could not rewrite, summed over all replicas.
+        pub left_bytes: u64,
     }
 }
 
@@ -121,6 +125,9 @@ impl fmt::Display for CompactionFailure {
             Self::Trashed => "the volume is in the trash: restore it first",
             Self::ReplicaDown => {
                 "a replica is down or out of sync: try again when `cairn volume show` reports the volume as healthy"
+            }
+            Self::Incomplete => {
+                "a device could not rewrite all data, usually for lack of space: check `cairn status`, and try again"
             }
             Self::Stalled => "the devices made no progress for a day: check `cairn status`, and try again",
         })

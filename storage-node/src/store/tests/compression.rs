@@ -494,6 +494,19 @@ fn manual_compaction_compresses_hot_data_and_reports_progress() {
 }
 
 #[test]
+fn manual_compaction_reports_the_blocks_of_an_abandoned_rewrite() {
+    let mut volume = Volume::new(8 << 10);
+    volume.fill(2, HALF);
+    volume.rig.codec_fault_every = Some(1);
+    volume.rig.compact_volume();
+    let progress = volume.rig.store.compact_progress(GROUP).unwrap();
+    let compressed = volume.rig.store.space().compressed;
+    assert!(progress.is_done && compressed < 512, "{progress:?}");
+    assert_eq!(progress.left_blocks, 512 - compressed);
+    volume.verify();
+}
+
+#[test]
 fn new_replica_stays_uncompressed_until_a_later_policy_includes_it() {
     let mut volume = Volume::with_new_replica(8 << 10);
     volume.fill(1, HALF);

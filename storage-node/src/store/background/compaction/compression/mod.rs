@@ -203,6 +203,9 @@ impl Compression {
                     Work::Finished
                 }
                 Work::Rewrite(rewrite) if rewrite.stage == rewrite::Stage::Abandoned => {
+                    if let Some(progress) = self.backlog.progress_mut(step.cause) {
+                        progress.left_blocks += rewrite.left_blocks();
+                    }
                     self.retry_later(cx.io.now(), &rewrite);
                     Work::Finished
                 }

@@ -52,6 +52,8 @@ pub(super) struct Rewrite {
     pub(super) moves: Vec<ContainerMove>,
     /// Content of the containers that are allocated and not yet in the index, by place.
     pub(super) containers: BTreeMap<u64, Bytes>,
+    /// Whether so many blocks have changed since they were read that the others are not worth a rewrite.
+    is_obsolete: bool,
     /// Value of the checkpoint counter when the rewrite first found too little space.
     waits_since_checkpoint: Option<u64>,
 }
@@ -66,6 +68,7 @@ impl Rewrite {
             frames: frames.into_iter().collect(),
             moves: Vec::new(),
             containers: BTreeMap::new(),
+            is_obsolete: false,
             waits_since_checkpoint: None,
         }
     }
@@ -177,7 +180,10 @@ impl Rewrite {
                 };
                 add_records(cx, checkpoints, building, &self.at, dirty, vec![record])
             }
-            Ok(_) => AddResult::Abort,
+            Ok(_) => {
+                self.is_obsolete = true;
+                AddResult::Abort
+            }
             Err(result) => result,
         };
         match result {
@@ -228,6 +234,11 @@ impl Rewrite {
             }
             _ => {}
         }
+    }
+
+    /// Returns the number of blocks that an abandoned rewrite has left, although they are worth compressing.
+    pub(super) fn left_blocks(&self) -> u64 {
+        if self.is_obsolete { 0 } else { self.frames.len() as u64 }
     }
 
     fn abandon(&mut self, cx: &mut Context) {

@@ -94,6 +94,8 @@ def find_backup(store, key, volume, backup):
         _group, _set, run = f.option(lambda: f.take(20)), f.option(f.text), f.run()
         _sizes_and_flags, _writer, _set_state = f.take(34), f.option(f.text), f.u(8)
         if backup in (name, "latest"):
+            # An earlier backup that is stamped over a day later than this one had a wrong clock.
+            matches = [it for it in matches if it[0] <= time + 86_400_000]
             matches.append((time, position, run))
     need(matches, f"{volume} has no backup {backup}")
     return series, max(matches)[2]

@@ -9,6 +9,10 @@ use crate::limits::{FORMAT, SHOWN_MAX};
 /// Result type used throughout this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// The advice for [`ErrorKind::Archived`].
+pub const ARCHIVED_HINT: &str = "Ask the provider to restore the objects from the archive, and try again when it has. \
+     Then remove the bucket's lifecycle rule.";
+
 /// Category of a backup job's failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
@@ -42,6 +46,8 @@ pub enum ErrorKind {
     /// An object is missing, modified, truncated or swapped, or a backup lacks blocks that the cluster could not read
     /// when it was made.
     Damaged,
+    /// An object is in an archive storage class, from which the store serves no reads. It is not damaged (BI6).
+    Archived,
     /// The store rejected the credentials.
     Denied,
 }
@@ -64,6 +70,7 @@ impl ErrorKind {
             ErrorKind::TakenOver => "series-taken-over",
             ErrorKind::Superseded => "overtaken",
             ErrorKind::Damaged => "backup-damaged",
+            ErrorKind::Archived => "backup-archived",
             ErrorKind::Denied => "denied",
         }
     }
@@ -102,10 +109,24 @@ impl Error {
         Error::new(kind, format!("{what} ({})", kind.name()))
     }
 
-    /// Returns whether this failure of a read may be a fault of that one object, such as an I/O error, a missing
-    /// permission, or a move to an archive.
+    /// Returns whether the error says nothing about the other series of the store, so that a job can go on with them.
+    pub fn concerns_one_series(&self) -> bool {
+        matches!(
+            self.kind,
+            ErrorKind::Damaged | ErrorKind::Archived | ErrorKind::UnsupportedFormat
+        )
+    }
+
+    /// Returns whether this failure of a read may be a fault of that one object, such as an I/O error or a missing
+    /// permission.
     pub(crate) fn may_concern_one_object(&self) -> bool {
         matches!(self.kind, ErrorKind::Failed | ErrorKind::Denied | ErrorKind::Refused)
+    }
+
+    /// Creates the error for the archived object `name`.
+    pub(crate) fn archived(name: &str) -> Error {
+        let what = format!("the backup is archived: object {name} is in a storage class that can't be read directly");
+        Error::with_code(ErrorKind::Archived, what).hint(ARCHIVED_HINT)
     }
 
     /// Creates the error for a store whose `format` is below the baseline.

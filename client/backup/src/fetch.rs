@@ -13,7 +13,7 @@ use crate::format::{FormatError, FormatResult, Record, volume_block};
 use crate::limits::{INDEXES_KEPT_MAX, PART_BYTES_MAX, STORE_REQUESTS_MAX};
 use crate::store::unsuitable_store;
 use crate::window::Window;
-use crate::{Catalog, Error, Object, ObjectStore, Result, RunId, SeriesId, Store};
+use crate::{Catalog, Error, ErrorKind, Object, ObjectStore, Result, RunId, SeriesId, Store};
 
 /// Iterator over an object store listing that holds one page in memory at a time.
 pub(crate) struct Lister<'a> {
@@ -73,8 +73,10 @@ impl SeriesFolder<'_> {
             }
             response => response,
         };
-        if response.as_ref().is_err_and(Error::may_concern_one_object) {
-            return Ok(Err(FormatError::Unreadable));
+        match &response {
+            Err(error) if error.kind == ErrorKind::Archived => return Err(Error::archived(&name)),
+            Err(error) if error.may_concern_one_object() => return Ok(Err(FormatError::Unreadable)),
+            _ => {}
         }
         let Some(bytes) = response? else {
             self.store.check().await?;

@@ -40,12 +40,14 @@ pub const KEY_OBJECTS_MAX: usize = 1000;
 pub const RUN_NUMBER_MAX: u64 = 9_999_999_999;
 /// Maximum number of backups of one volume in a store.
 pub const BACKUPS_MAX: usize = 1000;
-/// Number of backups of one schedule beyond which retention drops those of incomplete sets, oldest first (VS6). It
+/// Number of backups of one series beyond which retention drops those of incomplete sets, oldest first (VS6). It
 /// leaves room below [`BACKUPS_MAX`], so that a disk whose jobs always fail does not stop the backups of the others.
 pub const RETAINED_BACKUPS_MAX: usize = 900;
 /// Time in milliseconds for which retention spares the backups of another cluster, from the first backup after a
 /// take-over (ID3): 30 days.
 pub const FOREIGN_BACKUPS_SPARED_MS: u64 = 30 * 86_400_000;
+/// Difference in milliseconds beyond which two times that should be in order show that a clock was wrong (BK18): a day.
+pub const CLOCK_ERROR_MS: u64 = 86_400_000;
 /// Maximum size in bytes of a name stored in a backup.
 pub const TEXT_BYTES_MAX: usize = 4096;
 /// Maximum size in bytes of a volume's settings in a backup, and of its domain.

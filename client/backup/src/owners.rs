@@ -8,7 +8,7 @@ use crate::format::catalog::{Adoption, Backup, Catalog, Owner};
 use crate::format::names::RunId;
 use crate::format::{FormatResult, Record};
 use crate::limits::{BACKUPS_MAX, FOREIGN_BACKUPS_SPARED_MS};
-use crate::series::Series;
+use crate::series::{Series, in_time_order};
 use crate::store::{Store, check_texts};
 
 /// A volume that has owned a series, and has made at least one of its listed backups.
@@ -65,7 +65,9 @@ impl Store {
     /// The bound keeps a delayed attempt from deleting backups that were made after the request.
     pub async fn delete_until(&self, series: Series, until_unix_ms: u64) -> Result<Catalog> {
         let edit = |catalog: &mut Catalog| {
-            catalog.backups.retain(|it| it.label.taken_unix_ms > until_unix_ms);
+            let newer = in_time_order(&catalog.backups).filter(|(time_ms, _)| *time_ms > until_unix_ms);
+            let newer = Vec::from_iter(newer.map(|(_, backup)| backup.run));
+            catalog.backups.retain(|it| newer.contains(&it.run));
             catalog.unfinished = None;
             Ok(())
         };

@@ -13,6 +13,7 @@ use crate::fetch::{Lister, SeriesFolder};
 use crate::format::FormatError;
 use crate::format::seal::{Kind, Sealer};
 use crate::limits::{FORMAT, LOG_ENTRIES_MAX, RUN_NUMBER_MAX};
+use crate::lost::Losses;
 use crate::pins::Pin;
 use crate::store::{random, unsuitable_store};
 use crate::{Catalog, Error, ErrorKind, Result, RunId};
@@ -35,6 +36,8 @@ pub(crate) struct Log {
     pub(crate) latest_catalog: Option<RunId>,
     /// The pins of backups from which volumes are being filled (IR5).
     pub(crate) pins: Vec<Pin>,
+    /// The markers of lost catalogs (BK17).
+    pub(crate) losses: Losses,
 }
 
 impl Log {
@@ -61,6 +64,7 @@ impl SeriesFolder<'_> {
         while let Some(object) = listing.next().await? {
             let name = object.name.strip_prefix(&prefix).and_then(|name| name.split_once('.'));
             let Some((run, kind @ ("begin" | "catalog"))) = name else {
+                log.losses.note(&prefix, &object);
                 if log.pins.len() < LOG_ENTRIES_MAX {
                     log.pins.extend(Pin::of(&prefix, &object));
                 }
@@ -101,7 +105,7 @@ impl SeriesFolder<'_> {
             );
             return Err(Error::with_code(ErrorKind::StoreBehind, what).hint(
                 "Find out what deleted objects from the store, and put them back if you can. Use `--as-of` to restore \
-                 from an earlier state. A backup with `--full` resumes backups, but gives up the lost ones for good.",
+                 from an earlier state. A backup with `--full` resumes backups, and keeps the data of the lost ones.",
             ));
         }
         let Some(run) = log.latest_catalog else { return Ok(None) };
@@ -131,6 +135,17 @@ impl SeriesFolder<'_> {
         may_be_behind: bool,
         admit: ParentCheck<'_>,
     ) -> Result<Catalog> {
+        Ok(self.begin_dated(confirmed, may_be_behind, admit).await?.0)
+    }
+
+    /// Like [`begin`](Self::begin), and also returns the time at which the run has begun, in Unix milliseconds by the
+    /// store's clock.
+    pub(crate) async fn begin_dated(
+        self,
+        confirmed: Option<RunId>,
+        may_be_behind: bool,
+        admit: ParentCheck<'_>,
+    ) -> Result<(Catalog, u64)> {
         self.store.check_writable()?;
         let required = confirmed.filter(|_| !may_be_behind);
         let before = self.log(required).await?;
@@ -143,23 +158,29 @@ impl SeriesFolder<'_> {
             .objects
             .put(&run.begin_name(self.series), Bytes::new())
             .await?;
+        let mut store_unix_ms = u64::MAX;
         if !self.store.has_bug(Planted::ParentBeforeBegin) {
             let after = self.log(before.latest_catalog).await?;
             self.check_highest(&after, run)?;
+            store_unix_ms = after.entries.back().map_or(0, |own| own.stamp_unix_ms);
             if after.latest_catalog != before.latest_catalog {
                 parent = self.latest_catalog(&after, before.latest_catalog).await?;
                 admit(parent.as_ref())?;
             }
         }
+        if may_be_behind && parent.as_ref().map(|it| it.run) < confirmed {
+            self.spare_lost(run).await?;
+        }
         let parent = parent.unwrap_or_default();
-        Ok(Catalog {
+        let catalog = Catalog {
             series: self.series,
             run,
             // The level never decreases, because an older program relies on the latest catalog's format to know that it
             // must not touch the series.
             level: parent.level.max(self.store.level),
             ..parent
-        })
+        };
+        Ok((catalog, store_unix_ms))
     }
 
     /// Commits a change to the volume's backups by writing `catalog`, the new list of backups. Every object that it

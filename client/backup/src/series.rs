@@ -9,10 +9,10 @@ use cairn_proto::units::utc;
 
 use crate::error::join_truncated;
 use crate::format::catalog::Adoption;
-use crate::limits::{BACKUPS_MAX, RETAINED_BACKUPS_MAX, STORE_REQUESTS_MAX};
+use crate::limits::{BACKUPS_MAX, CLOCK_ERROR_MS, RETAINED_BACKUPS_MAX, STORE_REQUESTS_MAX};
 use crate::store::check_texts;
 use crate::window::Window;
-use crate::{Backup, Catalog, Error, ErrorKind, Owner, Result, RunId, SeriesId, SetState, Store, Uuid};
+use crate::{Backup, Catalog, Error, ErrorKind, Label, Owner, Result, RunId, SeriesId, SetState, Store, Uuid};
 
 /// Reserved backup name that selects the backup with the newest snapshot.
 const LATEST: &str = "latest";
@@ -72,7 +72,7 @@ impl Store {
     }
 
     /// Reads the latest catalog (list of backups) of every volume backed up in the store. Also returns an error for
-    /// each catalog that is damaged or has a newer format.
+    /// each catalog that is damaged, is archived or has a newer format.
     pub async fn catalogs(&self) -> Result<(Vec<Catalog>, Vec<Error>)> {
         let mut all = self.series().await?.into_iter();
         let mut gets = Window::new(STORE_REQUESTS_MAX);
@@ -87,9 +87,7 @@ impl Store {
             match gets.next().await {
                 Ok(None) => return Ok((catalogs, unreadable)),
                 Ok(Some(catalog)) => catalogs.extend(catalog),
-                Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::UnsupportedFormat) => {
-                    unreadable.push(error)
-                }
+                Err(error) if error.concerns_one_series() => unreadable.push(error),
                 Err(error) => return Err(error),
             }
         }
@@ -166,14 +164,14 @@ impl Retention {
     /// Returns the names of the backups that no rule keeps. `own` has the backups of one schedule, in the order in
     /// which they were added.
     pub(crate) fn outdated(&self, own: &[&Backup]) -> Vec<String> {
-        let mut by_time = own.to_vec();
         // Sort by snapshot time, so that a job that finishes late does not displace a newer backup.
-        by_time.sort_by_key(|backup| backup.label.taken_unix_ms);
+        let mut by_time = Vec::from_iter(in_time_order(own.iter().copied()).map(|(_, backup)| backup));
         // "Newest" is taken in both orders, because a wrong clock may have stamped an older backup with a later time.
         let mut newest = Vec::from_iter(own.last().copied());
         if !self.rules.planted.is(Planted::NewestGoodExpires) {
             newest.extend(own.iter().copied().rfind(|backup| backup.is_intact()));
-            newest.extend(by_time.iter().copied().rfind(|backup| backup.is_intact()));
+            let intact = own.iter().copied().filter(|backup| backup.is_intact());
+            newest.extend(intact.max_by_key(|backup| backup.label.taken_unix_ms));
         }
         let mut kept = self.select(&by_time);
         if !self.rules.planted.is(Planted::IncompleteSetsCount) {
@@ -188,7 +186,8 @@ impl Retention {
             kept.extend(self.select(&restorable));
             // A set that may be complete stays as long as a complete one would, but takes the place of no other.
             for unknown in incomplete.iter().filter(|it| it.set_state == SetState::Unknown) {
-                let place = restorable.partition_point(|it| it.label.taken_unix_ms <= unknown.label.taken_unix_ms);
+                let rank = |backup: &Backup| by_time.iter().position(|it| it.label.name == backup.label.name);
+                let place = restorable.partition_point(|it| rank(it) < rank(unknown));
                 let mut with_unknown = restorable.clone();
                 with_unknown.insert(place, unknown);
                 kept.extend(self.select(&with_unknown).take(unknown.label.name.as_str()));
@@ -234,11 +233,11 @@ impl Backup {
 impl Catalog {
     /// Returns the backup named `name`. The name `latest` selects the backup with the newest snapshot.
     pub fn find(&self, name: &str) -> Result<&Backup> {
-        let named = self
-            .backups
-            .iter()
-            .filter(|backup| name == LATEST || backup.label.name == name);
-        named.max_by_key(|backup| backup.label.taken_unix_ms).ok_or_else(|| {
+        let found = match name {
+            LATEST => in_time_order(&self.backups).next_back().map(|(_, backup)| backup),
+            _ => self.backups.iter().find(|backup| backup.label.name == name),
+        };
+        found.ok_or_else(|| {
             Error::new(
                 ErrorKind::NotFound,
                 format!("backup {}@{name} not found", self.owner.name),
@@ -263,6 +262,9 @@ impl Catalog {
             self.record_set_states(&backup, retention);
         }
         let mut dropped = retention.map_or_else(Vec::new, |retention| self.expired(&backup, retention));
+        if let Some(retention) = retention {
+            self.make_room(&backup, retention, &mut dropped);
+        }
         self.spare_foreign(&mut dropped, backup.label.taken_unix_ms);
         let volume = &self.owner.name;
         let name = &backup.label.name;
@@ -320,6 +322,34 @@ impl Catalog {
         dropped
     }
 
+    /// Adds backups of incomplete sets to `dropped`, oldest first and of any schedule, while the series would have more
+    /// than `RETAINED_BACKUPS_MAX` with `new` (rule VS6). Each schedule keeps its newest backup and its newest intact
+    /// one (BK11).
+    fn make_room(&self, new: &Backup, retention: &Retention, dropped: &mut Vec<String>) {
+        let excess = (self.backups.len() + 1 - dropped.len()).saturating_sub(RETAINED_BACKUPS_MAX);
+        // The cluster keeps all backups while it may have lost its record of a complete set.
+        if excess == 0 || retention.keep == u32::MAX {
+            return;
+        }
+        let (mut has_newer, mut has_newer_intact) = (BTreeSet::new(), BTreeSet::new());
+        let mut spare = Vec::new();
+        for backup in self.backups.iter().chain([new]).rev() {
+            let Label {
+                name, schedule, set, ..
+            } = &backup.label;
+            if dropped.contains(name) {
+                continue;
+            }
+            let is_newest = has_newer.insert(schedule);
+            let is_newest_intact = backup.is_intact() && has_newer_intact.insert(schedule);
+            let is_incomplete = set.is_some() && backup.set_state == SetState::Incomplete;
+            if is_incomplete && !is_newest && !is_newest_intact && !self.is_foreign(backup) {
+                spare.push(name.clone());
+            }
+        }
+        dropped.extend(spare.into_iter().rev().take(excess));
+    }
+
     /// Removes the records of damaged objects and of a change of owner from this list of backups, if they concern only
     /// backups that no longer exist.
     pub(crate) fn prune_stale_records(&mut self) {
@@ -332,6 +362,34 @@ impl Catalog {
                 .retain(|_, recorded| oldest.is_some_and(|oldest| *oldest < *recorded));
         }
     }
+}
+
+/// Returns the times by which the backups of a series are ordered. `taken_ms` has the times of their snapshots, in the
+/// order in which they were added.
+///
+/// A backup that is stamped long after one that was added later had a wrong clock, or that one had. It is ordered
+/// before that one (BK18).
+pub fn ordering_times(mut taken_ms: Vec<u64>) -> Vec<u64> {
+    let mut later_ms = u64::MAX;
+    for time_ms in taken_ms.iter_mut().rev() {
+        if time_ms.saturating_sub(later_ms) > CLOCK_ERROR_MS {
+            *time_ms = later_ms.saturating_sub(1);
+        }
+        later_ms = later_ms.min(*time_ms);
+    }
+    taken_ms
+}
+
+/// Iterates over `backups`, which are in the order in which they were added, from the oldest to the newest. Each comes
+/// with its entry of [`ordering_times`].
+pub(crate) fn in_time_order<'a>(
+    backups: impl IntoIterator<Item = &'a Backup>,
+) -> impl DoubleEndedIterator<Item = (u64, &'a Backup)> {
+    let backups = Vec::from_iter(backups);
+    let times = ordering_times(backups.iter().map(|it| it.label.taken_unix_ms).collect());
+    let mut all = Vec::from_iter(times.into_iter().zip(backups));
+    all.sort_by_key(|(time_ms, _)| *time_ms);
+    all.into_iter()
 }
 
 /// Finds in `all` the catalog of the backup series (one volume's backups) whose id or volume name is `name`. A series

@@ -25,6 +25,8 @@ pub struct SweepReport {
     pub deleted_bytes: u64,
     /// Total size in bytes of the data and index objects that remain in the store.
     pub kept_bytes: u64,
+    /// Name of the series' volume, if the sweep spares backups whose catalogs were lost: see [`Store::give_up_lost`].
+    pub lost_backups_of: Option<String>,
     /// Time since the highest run began, if it has no catalog. Its job may be dead: see [`Store::abandon_runs`].
     pub open_run_age: Option<Duration>,
     /// Time since the last checkpoint of an unfinished backup, if there is one.
@@ -43,6 +45,7 @@ impl Store {
             folder,
             reachable: ReachableSet::default(),
             deletes: Window::new(STORE_REQUESTS_MAX),
+            spared_below: None,
             report: SweepReport::default(),
         };
         let mut log = folder.log(None).await?;
@@ -94,6 +97,8 @@ impl Store {
             sweep.report.skipped = sweep.keep_pinned(&log, now).await?;
         }
         floor = floor.filter(|_| sweep.report.skipped.is_none());
+        sweep.spared_below = log.losses.spared_below(now, grace);
+        sweep.report.lost_backups_of = log.losses.unreleased().map(|_| top.owner.name.clone());
         sweep.delete_below(&log, floor).await?;
         while let Some((id, _)) = sweep.reachable.pop() {
             sweep.reachable.record_damage(id, FormatError::Missing);
@@ -126,6 +131,8 @@ struct Sweep<'a> {
     folder: SeriesFolder<'a>,
     reachable: ReachableSet,
     deletes: Window<'a, ()>,
+    /// The objects of lower runs stay, because lost catalogs may have named them (BK17).
+    spared_below: Option<RunId>,
     report: SweepReport,
 }
 
@@ -180,9 +187,10 @@ impl Sweep<'_> {
     /// only the needed objects that are missing from the store.
     async fn delete_below(&mut self, log: &Log, floor: Option<RunId>) -> Result<()> {
         let SeriesFolder { store, series } = self.folder;
+        let spared_below = self.spared_below;
         // Delete log entries first, so that `--as-of` never finds a catalog whose data is gone.
         for entry in &log.entries {
-            if Some(entry.run) < floor {
+            if (spared_below..floor).contains(&Some(entry.run)) {
                 let name = if entry.is_catalog {
                     RunId::catalog_name
                 } else {
@@ -200,6 +208,7 @@ impl Sweep<'_> {
             };
             let found = object.length;
             match self.reachable.remove(id).map(u64::from) {
+                None if Some(id.run) < spared_below => {}
                 None if floor.is_some_and(|floor| id.run < floor || store.has_bug(Planted::SweepHigherRuns)) => {
                     self.report.deleted_bytes = self.report.deleted_bytes.saturating_add(found);
                     self.delete(object.name).await?;
@@ -212,7 +221,11 @@ impl Sweep<'_> {
             }
             self.report.kept_bytes = self.report.kept_bytes.saturating_add(found);
         }
-        self.deletes.finish().await
+        self.deletes.finish().await?;
+        if floor.is_some() && spared_below.is_none() {
+            self.folder.delete_markers(&log.losses).await?;
+        }
+        Ok(())
     }
 
     async fn delete(&mut self, name: String) -> Result<()> {

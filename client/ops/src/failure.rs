@@ -197,6 +197,8 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::SeriesTakenOver
         | Code::SeriesInUse
         | Code::BackupInUse
+        | Code::BackupArchived
+        | Code::WouldDelete
         | Code::NoMover
         | Code::IsFollower
         | Code::NotPrimary
@@ -258,6 +260,7 @@ impl From<cairn_backup::Error> for Failure {
             | ErrorKind::StoreMissing
             | ErrorKind::StoreBehind
             | ErrorKind::StoreFull
+            | ErrorKind::Archived
             | ErrorKind::WrongKek
             | ErrorKind::UnsupportedFormat
             | ErrorKind::TakenOver

@@ -7,7 +7,8 @@ use crate::limits::FAILURE_SHOWN_MS;
 use crate::state::backups::{BackupState, Job, JobFailureReason, JobKind, JobSpec};
 
 /// The failures that a store causes. Damage is missing here, because it is a problem of its own.
-const STORE_FAILURES: [Code; 8] = [
+const STORE_FAILURES: [Code; 9] = [
+    Code::BackupArchived,
     Code::StoreMissing,
     Code::StoreBehind,
     Code::StoreDenied,

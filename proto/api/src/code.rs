@@ -87,6 +87,10 @@ codes! {
     BackupNotFound = "backup-not-found" / NotFound,
     /// An object of the backup is missing or was modified.
     BackupDamaged = "backup-damaged" / DataLoss,
+    /// An object of the backup is in an archive storage class. The provider must restore it before it can be read.
+    BackupArchived = "backup-archived" / FailedPrecondition,
+    /// The change would let a schedule delete existing snapshots or backups, and was not confirmed.
+    WouldDelete = "would-delete" / FailedPrecondition,
     /// There is no backup store at the configured URL, or the URL points to a different store.
     StoreMissing = "store-missing" / FailedPrecondition,
     /// The backup store is missing a backup run that was already confirmed.

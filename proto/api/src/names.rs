@@ -8,6 +8,8 @@ pub const KEY_DAMAGE: &str = "key";
 pub const RESTORING: &str = ".restoring";
 /// Reserved backup name that refers to the newest backup of a volume.
 pub const LATEST: &str = "latest";
+/// Reserved backup name with which a deletion gives up the backups whose catalogs the store has lost.
+pub const LOST: &str = "lost";
 /// Key and value of the label which says that a volume needs no scheduled backups.
 pub const NO_BACKUP_LABEL: (&str, &str) = ("cairn/backup", "none");
 

@@ -6,14 +6,14 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::internal::FinishJobRequest;
 use cairn_api::{Code, admin};
 use cairn_backup::{
-    BackupOutcome, BackupRequest, ErrorKind, Group, Label, Owner, SeriesId, Source as _, Store, Uuid, VolumeInfo,
+    BackupOutcome, BackupRequest, ErrorKind, Group, Label, Owner, SeriesId, Source, Store, Uuid, VolumeInfo,
 };
 use cairn_client::Volume;
 use cairn_proto::ids::{Layer, VolumeId};
 
 use crate::adapter::{VolumeAdapter, snapshots_of};
 use crate::evidence::require_full_backup;
-use crate::job::Job;
+use crate::job::{Job, with_retention};
 use crate::job_error::JobError;
 use crate::limits::CLOSE_BOUND;
 use crate::maintenance::{append_note, catalog_of, confirm, parse, series_of, with_last_run};
@@ -41,6 +41,9 @@ pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest)
         lost_bytes: done.backup.lost_bytes,
         note: report.result.take().and_then(|it| it.note),
     });
+    for warning in &done.warnings {
+        append_note(report, format_args!("warning: {warning}"));
+    }
     if done.compared && job.order.volume_id != 0 {
         append_note(
             report,
@@ -78,8 +81,7 @@ async fn back_up_volume(job: &Job, store: &Store, report: &mut FinishJobRequest)
     crate::sets::add_to_request(order, &mut request, report)?;
     let done = {
         let disk = VolumeAdapter::new(meta, &opened);
-        store
-            .backup(&request, &disk, &job.progress)
+        back_up(job, store, &request, &disk)
             .await
             .map_err(|error| disk.root_cause(error))
     };
@@ -98,15 +100,27 @@ async fn back_up_metadata(job: &Job, store: &Store) -> Result<BackupOutcome, Job
     // Each attempt reads a different metadata state, so use a random snapshot id to keep it from resuming the previous
     // attempt (BK7).
     let mut request = request(job, Uuid(*cairn_trust::random()), job.order.created_unix_ms, info)?;
-    match store.backup(&request, &file, &job.progress).await {
+    match back_up(job, store, &request, &file).await {
         // An earlier attempt has already written its catalog. Repeating exactly that backup confirms it (BK2).
         Err(taken) if taken.kind == ErrorKind::Exists => {
             let catalog = store.catalog(request.series).await?.ok_or(taken)?;
             request.label = catalog.find(&job.order.backup)?.label.clone();
-            Ok(store.backup(&request, &file, &job.progress).await?)
+            Ok(back_up(job, store, &request, &file).await?)
         }
         done => Ok(done?),
     }
+}
+
+/// Makes the backup `request`, and applies the retention that the leader has sent last.
+async fn back_up(
+    job: &Job,
+    store: &Store,
+    request: &BackupRequest,
+    source: &dyn Source,
+) -> cairn_backup::Result<BackupOutcome> {
+    let (order, latest) = (&job.order, &job.retention);
+    let retention = || crate::expiry::retention_of(&with_retention(order, latest));
+    store.backup_with(request, source, &job.progress, &retention).await
 }
 
 fn request(job: &Job, snapshot: Uuid, taken_unix_ms: u64, volume: VolumeInfo) -> Result<BackupRequest, JobError> {

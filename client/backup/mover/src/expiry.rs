@@ -4,7 +4,7 @@ use cairn_api::internal::{FinishJobRequest, MoverJob};
 use cairn_backup::{Expiry, Retention, Store};
 
 use crate::backup::owner_of;
-use crate::job::Job;
+use crate::job::{Job, with_retention};
 use crate::job_error::JobError;
 use crate::maintenance::{append_note, confirm, series_of};
 
@@ -21,18 +21,22 @@ pub(crate) fn retention_of(order: &MoverJob) -> Option<Retention> {
 
 /// Deletes the backups that the job's schedule no longer keeps.
 pub(crate) async fn run(job: &Job, store: &Store, report: &mut FinishJobRequest) -> Result<(), JobError> {
-    let order = &job.order;
+    let order = &with_retention(&job.order, &job.retention);
     let expiry = match retention_of(order) {
         _ if order.retention.as_ref().is_some_and(|it| it.drop_all) => Expiry::All,
         Some(retention) => Expiry::Outdated(retention),
         None => {
-            append_note(report, "deleted no backups, because the schedule has changed");
+            append_note(
+                report,
+                "deleted no backups, because the schedule has changed or a restore needs them",
+            );
             return Ok(());
         }
     };
     let owner = owner_of(job, order.volume_id);
+    let now_ms = order.retention.as_ref().and_then(|it| it.now_unix_ms);
     let expired = store
-        .expire(series_of(order)?, &owner, &order.schedule, &expiry)
+        .expire(series_of(order)?, &owner, &order.schedule, &expiry, now_ms)
         .await?;
     if let Some((catalog, _)) = &expired {
         confirm(report, catalog);

@@ -10,7 +10,7 @@ use std::time::Instant;
 use cairn_api::Code;
 use cairn_api::admin::JobKind;
 use cairn_api::internal::SaveCheckpointRequest;
-use cairn_api::internal::{FinishJobRequest, KnownSeries, ListLastRunsRequest, MoverJob};
+use cairn_api::internal::{FinishJobRequest, JobRetention, KnownSeries, ListLastRunsRequest, MoverJob};
 use cairn_backup::{Cursor, ErrorKind, SeriesId};
 use cairn_backup::{Progress, Store, Tuning};
 use cairn_client::Client;
@@ -34,6 +34,7 @@ pub(crate) struct Job {
     pub(crate) progress: Arc<Progress>,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) retries: Arc<Mutex<Retries>>,
+    pub(crate) retention: SharedRetention,
     /// The job's position when its progress was last checked.
     position: Mutex<Position>,
     /// The cluster client of the current attempt, if one has been started.
@@ -45,9 +46,22 @@ pub(crate) struct Job {
     store: Cell<Option<Store>>,
 }
 
+/// The fields `keep` and `retention` of a job, as the leader has sent them in its latest response.
+pub(crate) type SharedRetention = Arc<Mutex<(u32, Option<JobRetention>)>>;
+
 /// The last complete series, the cursor, and the highest offset that any attempt of a backup has reached. Repeated work
 /// changes none of them.
 type Position = (Option<SeriesId>, Cursor, u64);
+
+/// Returns `order` with the latest `retention`. A job deletes by that, and not by the one it began with (rule SC6).
+pub(crate) fn with_retention(order: &MoverJob, retention: &SharedRetention) -> MoverJob {
+    let (keep, retention) = lock(retention).clone();
+    MoverJob {
+        keep,
+        retention,
+        ..order.clone()
+    }
+}
 
 impl Job {
     pub(crate) fn new(mover: Mover, mover_id: u64, mut order: MoverJob) -> Job {
@@ -58,6 +72,7 @@ impl Job {
         Job {
             mover,
             mover_id,
+            retention: Arc::new(Mutex::new((order.keep, order.retention.clone()))),
             order,
             progress,
             checkpoints,

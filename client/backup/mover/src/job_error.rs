@@ -83,6 +83,7 @@ impl From<Error> for JobError {
             // A mover that has lost this job may start one more backup run before it notices, so retry.
             ErrorKind::Superseded => Code::Busy,
             ErrorKind::Damaged => Code::BackupDamaged,
+            ErrorKind::Archived => Code::BackupArchived,
             ErrorKind::Denied => Code::StoreDenied,
         };
         match error.hint {

@@ -10,7 +10,8 @@ use cairn_api::MetaClient;
 use cairn_api::admin::StoredBackup;
 use cairn_api::internal::{CatalogQuery, FinishJobRequest, FinishQueryRequest, KnownSeries, MoverJob, SeriesDamage};
 use cairn_api::limits::DAMAGED_SERIES_MAX;
-use cairn_backup::{Backup, Catalog, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
+use cairn_api::names::LOST;
+use cairn_backup::{ARCHIVED_HINT, Backup, Catalog, Error, ErrorKind, Progress, Result, Series, SeriesId, Store};
 use cairn_stores::Remote;
 use futures_util::{StreamExt as _, stream};
 
@@ -87,7 +88,10 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<FinishQu
                 response.backups.extend(backups);
             }
             Ok(_) => {}
-            Err(error) if is_series_error(&error) => add_damage(&mut response.damage, id, "", &error),
+            Err(error) if error.kind == ErrorKind::Archived => {
+                add_damage(&mut response.damage, id, "", format_args!("{error}. {ARCHIVED_HINT}"));
+            }
+            Err(error) if error.concerns_one_series() => add_damage(&mut response.damage, id, "", &error),
             Err(error) => return Err(error),
         }
         if Some(id) != last
@@ -103,10 +107,18 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<FinishQu
 }
 
 pub(crate) async fn delete(store: &Store, order: &MoverJob, report: &mut FinishJobRequest) -> Result<()> {
+    if order.backup == LOST {
+        if !store.give_up_lost(series_of(order)?).await? {
+            append_note(report, "the store keeps no data of lost backups of this volume");
+        }
+        return Ok(());
+    }
     if order.backup.is_empty() {
         let catalog = store.delete_until(series_of(order)?, order.created_unix_ms).await?;
         confirm(report, &catalog);
-        if !catalog.backups.is_empty() {
+        if catalog.backups.is_empty() {
+            store.give_up_lost(series_of(order)?).await?;
+        } else {
             append_note(report, "the backups that are newer than the request were kept");
         }
         return Ok(());
@@ -228,6 +240,13 @@ pub async fn sweep(
                     if let Some(why) = swept.skipped {
                         append_note(report, format_args!("skipped backup series {}: {why}", series.id));
                     }
+                    if let Some(name) = swept.lost_backups_of {
+                        let how = format!("cairn backup delete {name}@{LOST}");
+                        append_note(
+                            report,
+                            format_args!("kept the data of lost backups: `{how}` gives it up"),
+                        );
+                    }
                     record_damage(store, series, &swept.damage, report).await;
                     if let Some(first) = swept.damage.first() {
                         verdict = verdict.and(Err(Error::new(ErrorKind::Damaged, first.to_string())));
@@ -239,10 +258,6 @@ pub async fn sweep(
         }
     }
     verdict
-}
-
-fn is_series_error(error: &Error) -> bool {
-    matches!(error.kind, ErrorKind::Damaged | ErrorKind::UnsupportedFormat)
 }
 
 /// Classifies an error by scope, so that one volume's bad backups do not stop a job that covers the whole store. An
@@ -260,10 +275,13 @@ fn skip_series_error(
             format!("backups of `{volume}` are missing: {}", error.what),
         );
     }
-    if !is_series_error(&error) {
+    if !error.concerns_one_series() {
         return Err(error);
     }
-    add_damage(&mut report.damage, id, volume, &error);
+    match error.kind {
+        ErrorKind::Archived => append_note(report, format_args!("backup series {id} is archived")),
+        _ => add_damage(&mut report.damage, id, volume, &error),
+    }
     Ok(Err(error))
 }
 

@@ -14,7 +14,7 @@ use cairn_backup::Progress;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::job::Job;
+use crate::job::{Job, SharedRetention};
 use crate::job_error::JobError;
 use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND};
 use crate::meter::ProgressMeter;
@@ -98,6 +98,7 @@ struct RunningJob {
     cancel: Option<oneshot::Sender<Infallible>>,
     progress: Arc<Progress>,
     retries: Arc<Mutex<Retries>>,
+    retention: SharedRetention,
     meter: ProgressMeter,
 }
 
@@ -157,7 +158,9 @@ impl JobScheduler {
         // Threads are counted for each store, because those of a hanging store may never exit.
         for order in response.jobs {
             let running = self.jobs.values().filter(|it| it.store == order.store).count();
-            if running < JOBS_PER_STORE_MAX && !self.jobs.contains_key(&order.id) {
+            if let Some(job) = self.jobs.get(&order.id) {
+                *lock(&job.retention) = (order.keep, order.retention);
+            } else if running < JOBS_PER_STORE_MAX {
                 self.start(order);
             }
         }
@@ -181,6 +184,7 @@ impl JobScheduler {
         let job = Job::new(self.mover.clone(), self.id, order);
         let progress = job.progress.clone();
         let retries = job.retries.clone();
+        let retention = job.retention.clone();
         if let Some(thread) = spawn(async move || job.run(unwanted).await) {
             self.jobs.insert(
                 id,
@@ -190,6 +194,7 @@ impl JobScheduler {
                     cancel: Some(wanted),
                     progress,
                     retries,
+                    retention,
                     meter: ProgressMeter::default(),
                 },
             );

@@ -8,6 +8,7 @@ use cairn_proto::limits::VOLUME_BYTES_MAX;
 use cairn_proto::planted::Planted;
 
 use self::copy::Copier;
+use crate::expiry::distrust_clock;
 use crate::fetch::{Lister, SeriesFolder};
 use crate::format::manifest::Manifest;
 use crate::format::names::{Item, ObjectId};
@@ -50,6 +51,8 @@ pub struct BackupOutcome {
     /// Whether no list of changed blocks was available, so that the whole volume was read and its block hashes were
     /// compared with those of an older backup (BK5).
     pub compared: bool,
+    /// Circumstances that an operator should look into.
+    pub warnings: Vec<String>,
 }
 
 impl Store {
@@ -65,46 +68,42 @@ impl Store {
         source: &dyn Source,
         progress: &Progress,
     ) -> Result<BackupOutcome> {
+        self.backup_with(request, source, progress, &|| request.retention.clone())
+            .await
+    }
+
+    /// Like [`backup`](Self::backup), but applies the rules that `retention` returns when the backup is complete, which
+    /// may be hours after the request.
+    ///
+    /// # Errors
+    /// As for [`backup`](Self::backup).
+    pub async fn backup_with(
+        &self,
+        request: &BackupRequest,
+        source: &dyn Source,
+        progress: &Progress,
+        retention: &(dyn Fn() -> Option<Retention> + Sync),
+    ) -> Result<BackupOutcome> {
         request.check()?;
         let job = Job {
             folder: self.folder(request.series.id),
             request,
             source,
             progress,
+            retention,
         };
-        let mut committed = None::<UnfinishedBackup>;
-        let mut compared = false;
-        loop {
-            let own = committed.map(|unfinished| unfinished.run);
-            let admit = |parent: Option<&Catalog>| job.check_parent(parent, own);
-            let mut catalog = job
-                .folder
-                .begin(own.or(request.series.confirmed), request.full && own.is_none(), &admit)
-                .await?;
-            catalog.owner = request.owner.clone();
-            let mut dropped = Vec::new();
-            if request.listed_in(&catalog).is_some() {
-                job.folder.commit(&mut catalog).await?;
-            } else {
-                let mut draft = job.draft(&catalog).await?;
-                compared |=
-                    draft.state.cursor == 0 && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
-                let copied = Copier::new(job, &catalog).copy(&mut draft).await;
-                let is_complete = job.discard_if_full(catalog.run, copied).await?;
-                dropped = job.commit(&mut catalog, draft, is_complete).await?;
+        match job.run().await {
+            // A full backup reads no older one, so an archive does not stop the backups (BI6).
+            Err(error) if error.kind == ErrorKind::Archived && !request.full => {
+                let request = &BackupRequest {
+                    full: true,
+                    ..request.clone()
+                };
+                let mut done = Job { request, ..job }.run().await?;
+                done.warnings.push(format!("made a full backup, because {error}"));
+                Ok(done)
             }
-            if let Some(backup) = request.listed_in(&catalog).cloned() {
-                return Ok(BackupOutcome {
-                    catalog,
-                    backup,
-                    dropped,
-                    compared,
-                });
-            }
-            if catalog.unfinished.map(|now| now.cursor) <= committed.map(|before| before.cursor) {
-                return Err(unsuitable_store("does not return an object that was just written"));
-            }
-            committed = catalog.unfinished;
+            done => done,
         }
     }
 }
@@ -140,6 +139,7 @@ struct Job<'a> {
     request: &'a BackupRequest,
     source: &'a dyn Source,
     progress: &'a Progress,
+    retention: &'a (dyn Fn() -> Option<Retention> + Sync),
 }
 
 /// A backup in progress. Its manifest (the top-level index of its data) starts as a copy of an older backup's, and is
@@ -152,6 +152,50 @@ struct Draft {
 }
 
 impl Job<'_> {
+    async fn run(self) -> Result<BackupOutcome> {
+        let request = self.request;
+        let mut warnings = Vec::new();
+        let mut committed = None::<UnfinishedBackup>;
+        let mut compared = false;
+        loop {
+            let own = committed.map(|unfinished| unfinished.run);
+            let admit = |parent: Option<&Catalog>| self.check_parent(parent, own);
+            let (mut catalog, store_unix_ms) = self
+                .folder
+                .begin_dated(own.or(request.series.confirmed), request.full && own.is_none(), &admit)
+                .await?;
+            catalog.owner = request.owner.clone();
+            let mut dropped = Vec::new();
+            if request.listed_in(&catalog).is_some() {
+                self.folder.commit(&mut catalog).await?;
+            } else {
+                let mut draft = self.draft(&catalog).await?;
+                compared |=
+                    draft.state.cursor == 0 && draft.state.base.is_none() && !draft.manifest.sections.is_empty();
+                let copied = Copier::new(self, &catalog).copy(&mut draft).await;
+                let is_complete = self.discard_if_full(catalog.run, copied).await?;
+                let mut retention = (self.retention)().filter(|_| is_complete);
+                warnings.extend(distrust_clock(&mut retention, &catalog, store_unix_ms));
+                dropped = self
+                    .commit(&mut catalog, draft, is_complete, retention.as_ref())
+                    .await?;
+            }
+            if let Some(backup) = request.listed_in(&catalog).cloned() {
+                return Ok(BackupOutcome {
+                    catalog,
+                    backup,
+                    dropped,
+                    compared,
+                    warnings,
+                });
+            }
+            if catalog.unfinished.map(|now| now.cursor) <= committed.map(|before| before.cursor) {
+                return Err(unsuitable_store("does not return an object that was just written"));
+            }
+            committed = catalog.unfinished;
+        }
+    }
+
     /// Checks that this backup may be added to `parent`, the volume's latest list of backups. If this job has already
     /// saved progress, `own` is the id of that commit, and `parent` must still have this id; otherwise another job has
     /// superseded this one.
@@ -188,7 +232,7 @@ impl Job<'_> {
                     label: request.label.clone(),
                     ..Backup::default()
                 },
-                request.retention.as_ref(),
+                (self.retention)().as_ref(),
             )?;
         }
         Ok(())
@@ -278,7 +322,13 @@ impl Job<'_> {
 
     /// Commits `draft` to the store: uploads its manifest (the index of its data), and then the catalog that lists it.
     /// Returns the names of the backups that the retention policy has dropped.
-    async fn commit(self, catalog: &mut Catalog, draft: Draft, is_complete: bool) -> Result<Vec<String>> {
+    async fn commit(
+        self,
+        catalog: &mut Catalog,
+        draft: Draft,
+        is_complete: bool,
+        retention: Option<&Retention>,
+    ) -> Result<Vec<String>> {
         let store = self.folder.store;
         let manifest = &draft.manifest;
         let mut dropped = Vec::new();
@@ -297,7 +347,7 @@ impl Job<'_> {
                 written_by: store.version.map(str::to_string),
                 set_state: SetState::Incomplete,
             };
-            dropped = catalog.add(backup, self.request.retention.as_ref())?;
+            dropped = catalog.add(backup, retention)?;
         } else {
             catalog.unfinished = Some(draft.state);
         }

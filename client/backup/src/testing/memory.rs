@@ -64,6 +64,8 @@ pub struct Bucket {
     pub faults: BTreeMap<usize, InjectedFault>,
     /// Names of the objects for which each get fails, until they are written again.
     pub unreadable: BTreeSet<String>,
+    /// Names of the objects in an archive storage class.
+    pub archived: BTreeSet<String>,
     /// Log of all requests that have started, each in a form such as `put NAME`.
     pub requests: Vec<String>,
     /// Total bytes written by all puts.
@@ -186,6 +188,9 @@ impl ObjectStore for MemoryStore {
 
     async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         assert!(!range.is_empty(), "{range:?} of {name}");
+        if self.bucket().archived.contains(name) {
+            return Err(Error::new(ErrorKind::Archived, format!("{name} is archived")));
+        }
         if self.bucket().unreadable.contains(name) {
             return Err(Error::new(ErrorKind::Failed, format!("I/O error in {name}")));
         }

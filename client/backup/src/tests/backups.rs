@@ -230,6 +230,41 @@ fn catalog_stays_bounded_when_one_disk_of_a_backup_set_always_fails() {
 }
 
 #[test]
+fn incomplete_sets_of_two_schedules_do_not_fill_the_catalog() {
+    let mut catalog = Catalog::default();
+    let id = |number: u64| Uuid(u128::from(number).to_le_bytes());
+    // Each schedule keeps 300. From number 600 on, the job of another disk of the VM always fails.
+    for number in 0..1200_u64 {
+        let previous = number.checked_sub(2);
+        let retention = Retention {
+            keep: 300,
+            protect_group: previous.map(|it| id(it.min(598 + number % 2))),
+            latest_group: previous.map(id),
+            ..Retention::default()
+        };
+        let label = Label {
+            name: number.to_string(),
+            taken_unix_ms: number,
+            schedule: Some(format!("s{}", number % 2)),
+            group: Some(Group {
+                id: id(number),
+                volumes: 2,
+            }),
+            set: Some("web".into()),
+            ..Label::default()
+        };
+        let backup = Backup {
+            label,
+            ..Backup::default()
+        };
+        catalog.add(backup, Some(&retention)).unwrap();
+    }
+    let kept = days_in(&catalog);
+    assert_eq!(kept.len(), RETAINED_BACKUPS_MAX);
+    assert!(kept.iter().copied().eq((2..600).chain(898..1200)), "{kept:?}");
+}
+
+#[test]
 fn retention_keeps_the_last_complete_backup_set_of_a_group() {
     let mut site = Site::new(1);
     let mut complete = None;

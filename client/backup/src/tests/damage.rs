@@ -247,3 +247,34 @@ fn clean_verification_clears_only_damage_recorded_before_it_started() {
     }
     assert_eq!(site.sweep(GRACE).damage, []);
 }
+
+#[test]
+fn an_archived_backup_is_called_archived_and_never_restored_as_zeroes() {
+    for part in [".pack", ".map", "/manifest"] {
+        let site = Site::small();
+        let catalog = site.catalog();
+        let archived = site.objects(part);
+        site.memory.bucket().archived.extend(archived);
+        let backup = &catalog.backups[0];
+        let words = ["archived", "restore the objects"];
+        for skip_damaged in [false, true] {
+            let restored = site.volume.check(&site.store, site.series.id, backup, skip_damaged);
+            fails(restored, ErrorKind::Archived, &words);
+        }
+        let verified = finish(site.store.verify(&catalog, None, &Progress::default()));
+        fails(verified, ErrorKind::Archived, &words);
+        site.memory.bucket().archived.clear();
+        site.restore_all();
+    }
+}
+
+#[test]
+fn backups_continue_with_a_full_one_if_the_last_is_archived() {
+    let mut site = Site::small();
+    let archived = site.objects("/data/");
+    site.memory.bucket().archived.extend(archived);
+    site.volume.write([1], 2);
+    assert!(site.backup().warnings[0].contains("archived"));
+    site.restore("b2").unwrap();
+    assert!(site.catalog().backups.iter().all(|it| !it.damaged));
+}

@@ -104,3 +104,31 @@ fn an_old_backup_stays_for_the_grace_period_after_its_deletion() {
     site.wait_days(1);
     assert_eq!(site.sweep(GRACE).kept_bytes, 0);
 }
+
+#[test]
+fn sweep_spares_the_backups_of_lost_catalogs_until_they_are_given_up() {
+    let mut site = Site::small();
+    site.write_all(2);
+    let lost = site.backup().backup;
+    let content = site.volume.clone();
+    site.objects("/log/").iter().for_each(|name| site.set(name, None));
+    let request = site.request();
+    site.run(&BackupRequest { full: true, ..request }).unwrap();
+    // The first backup after the loss becomes garbage, which the sweep still deletes.
+    let request = site.request();
+    site.run(&BackupRequest { full: true, ..request }).unwrap();
+    site.delete("b3");
+    site.wait_days(10);
+    let swept = site.sweep(GRACE);
+    assert!(swept.deleted_bytes > 0 && swept.lost_backups_of.is_some());
+    let is_readable = || content.check(&site.store, site.series.id, &lost, false).is_ok();
+    assert!(is_readable());
+
+    assert_eq!(finish(site.store.give_up_lost(site.series)), Ok(true));
+    assert_eq!(site.sweep(GRACE).lost_backups_of, None);
+    assert!(is_readable(), "the grace period applies");
+    site.wait_days(10);
+    assert_eq!(site.sweep(GRACE).kept_bytes, site.verify().read_bytes);
+    assert!(!is_readable() && site.objects(".lost").is_empty() && site.objects(".released").is_empty());
+    site.restore_all();
+}

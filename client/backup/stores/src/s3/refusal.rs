@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use cairn_backup::ErrorKind;
+use cairn_backup::{ARCHIVED_HINT, ErrorKind};
 use http::StatusCode;
 use serde::Deserialize;
 
@@ -70,10 +70,7 @@ impl ErrorResponse {
                 ErrorKind::Denied,
                 "The provider has disabled the account or the bucket. Check the billing, or contact the provider.",
             ),
-            "InvalidObjectState" => (
-                ErrorKind::Refused,
-                "The object was moved to an archive. Restore it there, and remove the bucket's lifecycle rule.",
-            ),
+            "InvalidObjectState" => (ErrorKind::Archived, ARCHIVED_HINT),
             "AuthorizationHeaderMalformed" => (ErrorKind::Usage, "Check the region and the endpoint."),
             "RequestTimeout" | "IncompleteBody" | "OperationAborted" => (ErrorKind::Unreachable, ""),
             _ => return None,
@@ -125,7 +122,7 @@ mod tests {
             ("AccessDenied", "", ErrorKind::Denied, "policy"),
             ("SignatureDoesNotMatch", "", ErrorKind::Denied, "secret"),
             ("InvalidAccessKeyId", "", ErrorKind::Denied, "key id"),
-            ("InvalidObjectState", "", ErrorKind::Refused, "archive"),
+            ("InvalidObjectState", "", ErrorKind::Archived, "archive"),
             ("UserSuspended", "", ErrorKind::Denied, "billing"),
             ("", "", ErrorKind::Denied, "proxy"),
         ] {

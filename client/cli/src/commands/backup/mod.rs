@@ -197,7 +197,8 @@ pub(crate) struct Verify {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn backup delete demo@20261224T180000Z\n  cairn backup delete demo --all")]
 pub(crate) struct Delete {
-    /// Backup to delete, as VOLUME@NAME; with --all, just VOLUME
+    /// Backup to delete, as VOLUME@NAME; with --all, just VOLUME. VOLUME@lost gives up the backups whose catalogs the
+    /// store has lost
     backup: BackupName,
     /// Delete all backups of the volume in the store
     #[arg(long)]
@@ -456,9 +457,15 @@ async fn delete(meta: &MetaClient, args: &Delete) -> Result<Job, Failure> {
         )));
     }
     let listed = list(meta, &args.place, volume, None).await?;
-    let found = pick(&listed, &args.backup)?;
+    let mut wanted = args.backup.clone();
+    let lost = wanted.name.take_if(|name| name == cairn_api::names::LOST);
+    let found = pick(&listed, &wanted)?;
     let mut backup = selector_of(found);
     let mut subject = format!("backup {volume}@{}", found.name);
+    if let Some(name) = lost {
+        subject = format!("the data of all backups of `{volume}` whose catalogs were lost");
+        backup.name = name;
+    }
     if args.all {
         if found.volume != *volume {
             let message = format!("volume `{}` has taken over the backups of `{volume}`", found.volume);

@@ -134,6 +134,13 @@ pub(super) fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
         all.unreadable.len(),
         all.unreadable.first()?
     );
+    if all
+        .unreadable
+        .iter()
+        .all(|why| why.contains(cairn_api::Code::BackupArchived.as_str()))
+    {
+        return Some(Failure::new(FailureKind::Refused, message));
+    }
     Some(
         Failure::new(FailureKind::Damaged, message)
             .hint("Use --as-of TIME to read the store as it was at an earlier time."),

@@ -33,7 +33,7 @@ pub(crate) async fn check_stores(call: &Call, schedules: &[Schedule]) -> Result<
     checked.await
 }
 
-pub(super) async fn list_backups(call: Call, request: ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
+pub(crate) async fn list_backups(call: Call, request: ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
     let read = call.read(move |cluster, access| {
         let is_own = access.permits(Rpc::ListBackups, tenant_of(&request.volume), false);
         Ok((build_query(cluster, request, is_own)?, access.clone()))
@@ -111,6 +111,7 @@ pub(super) async fn find(
     let is_meant = |it: &StoredBackup| it.series == wanted.series && ["", LATEST, &it.name].contains(&name.as_str());
     page.backups.into_iter().rfind(is_meant).ok_or_else(|| {
         refusal_status(match page.unreadable.pop() {
+            Some(why) if why.contains(Code::BackupArchived.as_str()) => Refusal::new(Code::BackupArchived, why),
             Some(why) => Refusal::new(Code::BackupDamaged, why),
             None => Refusal::new(Code::BackupNotFound, "backup not found: see `cairn backup list`"),
         })

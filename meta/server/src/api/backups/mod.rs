@@ -8,7 +8,7 @@ mod owners;
 
 use cairn_api::Code;
 use cairn_api::admin::*;
-use cairn_api::names::{METADATA, full_name};
+use cairn_api::names::{LOST, METADATA, full_name};
 use cairn_meta::convert::{invalid, request_id};
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
@@ -22,14 +22,14 @@ use cairn_meta::state::policy::tenants::QuotaUsage;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::units::ByteSize;
-use catalog::{find, forget_store, list_backups, list_stores};
+use catalog::{find, forget_store, list_stores};
 use lists::{list_jobs, list_series};
 use tonic::Status;
 
 use crate::api::call::{Call, refusal_status};
 use crate::api::internal::tasks::submit_and_wait;
 
-pub(super) use catalog::check_stores;
+pub(super) use catalog::{check_stores, list_backups};
 
 service! {
     "cairn.admin.v1.Backups" {
@@ -330,7 +330,13 @@ async fn delete_backup(
         if all {
             return series_deletion(&call, backup.unwrap_or_default()).await.map(Into::into);
         }
-        let backup = find(&call, &require_name(backup)?, None).await?;
+        let mut selector = require_name(backup)?;
+        if selector.name == LOST {
+            let backup = std::mem::take(&mut selector.name);
+            let series = series_deletion(&call, selector).await?;
+            return Ok(JobSpec { backup, ..series }.into());
+        }
+        let backup = find(&call, &selector, None).await?;
         Ok(order_for(&call, JobKind::Delete, &backup).into())
     };
     only_job(enqueue(&call, &id, wanted).await?)

@@ -45,13 +45,24 @@ impl StoredSet<'_> {
 /// Returns all sets among `backups`, newest first.
 fn all_sets(backups: &[StoredBackup]) -> Vec<StoredSet<'_>> {
     let mut by_id = BTreeMap::<&str, Vec<&StoredBackup>>::new();
+    let mut by_series = BTreeMap::<&str, Vec<&StoredBackup>>::new();
     for backup in backups {
+        by_series.entry(&backup.series).or_default().push(backup);
         if let Some(id) = &backup.consistency_group_id {
             by_id.entry(id).or_default().push(backup);
         }
     }
+    // One series in which a set is followed by an earlier time shows that the set's clock was wrong (rule BK18).
+    let mut times = BTreeMap::<Option<&String>, u64>::new();
+    for series in by_series.values() {
+        let ordering = cairn_backup::ordering_times(series.iter().map(|it| it.taken_unix_ms).collect());
+        for (backup, time_ms) in series.iter().zip(ordering) {
+            let earliest = times.entry(backup.consistency_group_id.as_ref()).or_insert(time_ms);
+            *earliest = time_ms.min(*earliest);
+        }
+    }
     let mut sets = Vec::from_iter(by_id.into_values().map(StoredSet));
-    sets.sort_by_key(|it| std::cmp::Reverse(it.0[0].taken_unix_ms));
+    sets.sort_by_key(|it| std::cmp::Reverse(times[&it.0[0].consistency_group_id.as_ref()]));
     sets
 }
 
@@ -218,6 +229,12 @@ mod tests {
     fn chosen(backups: &[StoredBackup], wanted: (&str, &str), series: Option<&str>) -> Result<String, u8> {
         let choice = choose(backups, wanted, series, false).map_err(|it| it.kind.exit_code())?;
         Ok(format!("{} after {}", choice.set.0[0].name, choice.skipped.len()))
+    }
+
+    #[test]
+    fn set_from_a_clock_that_was_ahead_is_not_the_latest_once_another_follows() {
+        let backups = [1, 365 * 86_400_000, 3].map(|time| set(time, &["a", "b"])).concat();
+        assert_eq!(chosen(&backups, ("web", LATEST), None), Ok("t3 after 0".into()));
     }
 
     #[test]

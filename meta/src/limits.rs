@@ -180,6 +180,17 @@ pub const RETENTION_COMMANDS_MAX: usize = 32;
 /// Maximum number of backups that one schedule keeps. Stays below 1,000, the maximum number of backups of one volume in
 /// one store.
 pub const SCHEDULE_BACKUPS_MAX: u32 = 900;
+/// Maximum time in milliseconds by which a backup's name may be ahead of the clock. Backups that are queued in quick
+/// succession get one second each.
+pub const BACKUP_NAME_LEAD_MS: u64 = 900_000;
+/// Maximum number of schedule names that the record of a series remembers. A full list stands for all names.
+pub const SERIES_SCHEDULES_MAX: usize = 32;
+/// Time in milliseconds for which the check of a lower retention waits for the stores to list their backups.
+pub const LOSS_LISTING_MS: u64 = 3000;
+/// Maximum number of volumes, and of snapshots or backups of each, that the refusal of a lower retention names.
+pub const LOSSES_SHOWN_MAX: usize = 4;
+/// Maximum number of volumes for which one request works out which snapshots it would let expire.
+pub const LOSS_FORECASTS_MAX: usize = 64;
 /// Number of unfinished scheduled backup jobs for one backup store at which schedules stop adding more.
 pub const SCHEDULED_JOBS_MAX: usize = 256;
 /// Number of a tenant's unfinished backups with a window, for each mover of their store, at which its schedules with a

@@ -106,6 +106,27 @@ fn call_confirmed<T>(
     block_on(run_confirmed(&meta_client(global)?, doing, prompt, request))
 }
 
+/// Sends a change that may lower a retention. If the cluster responds that it would delete snapshots or backups, shows
+/// which, asks unless `yes` is set, and sends it again. The argument of `request` is the field `confirm_deletion`.
+async fn confirm_deletion<T>(
+    meta: &MetaClient,
+    doing: &str,
+    yes: bool,
+    request: impl AsyncFn(bool) -> Result<T, ClientError>,
+) -> Result<T, Failure> {
+    let response = match request(false).await {
+        Err(error) if error.code == cairn_api::Code::WouldDelete => {
+            match yes {
+                true => crate::output::print_stderr(format!("warning: {}", error.message)),
+                false => crate::output::confirm(&format!("{}. Make the change?", error.message), false)?,
+            }
+            request(true).await
+        }
+        response => response,
+    };
+    response.map_err(|error| cairn_ops::volumes::failed(meta, doing.to_string(), &error))
+}
+
 /// Formats an age of `ms` milliseconds in a single coarse unit, such as `5 s`, `3 min`, `2 h` or `4 d`.
 fn ago(ms: u64) -> String {
     match ms / 1000 {

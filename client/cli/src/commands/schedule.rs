@@ -11,8 +11,9 @@ use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::utc;
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::{call, label, or_dash};
+use super::{block_on, call, confirm_deletion, label, or_dash};
 use crate::args::Global;
+use crate::context::meta_client;
 use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
@@ -23,6 +24,7 @@ Without --at, the first run starts immediately, and each volume then has its own
 skipped if the volume has not been written since the previous one.
 
 A snapshot or backup stays if any --keep option selects it. The newest good one always stays while its volume exists.
+If the new rules keep less of what exists, the command says what they delete, and asks.
 
 Example:
   cairn schedule set hourly --volume demo --every 1h --keep 24
@@ -44,6 +46,9 @@ Example:
         /// Volume that the schedule applies to; omit for a schedule that was set with --label or --all
         #[arg(long)]
         volume: Option<String>,
+        /// Do not ask if a schedule of the cluster with this name then deletes existing snapshots or backups
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Keep the backups of a deleted volume that a schedule with --expire-deleted would delete
     #[command(after_help = "\
@@ -90,7 +95,7 @@ pub(crate) struct SetArgs {
     /// Keep this number of the newest snapshots or backups
     #[arg(long, value_name = "N", group = "retention")]
     keep: Option<u32>,
-    /// Keep the snapshots or backups that are younger than this, such as 30d
+    /// Keep the snapshots or backups that are younger than this, such as 30d; `m` means minutes
     #[arg(long, value_name = "TIME", group = "retention")]
     keep_within: Option<Span>,
     /// Keep the newest of each of the last N days that have one
@@ -122,6 +127,9 @@ pub(crate) struct SetArgs {
     /// stay
     #[arg(long, value_name = "TIME", requires = "to")]
     expire_deleted: Option<Span>,
+    /// Do not ask if the schedule then deletes existing snapshots or backups
+    #[arg(long, short)]
+    yes: bool,
 }
 
 impl SetArgs {
@@ -160,8 +168,8 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 table(&all.schedules) + &expiry_table(&all.expiries)
             })
         }
-        ScheduleCommand::Set(args) => set(global, args.to_schedule()),
-        ScheduleCommand::Remove { name, volume } => {
+        ScheduleCommand::Set(args) => set(global, args.to_schedule(), args.yes),
+        ScheduleCommand::Remove { name, volume, yes } => {
             let known = &find(global, name, volume.as_deref())?.ok_or_else(|| {
                 let on = volume
                     .as_ref()
@@ -169,7 +177,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                 Failure::new(FailureKind::NotFound, format!("no schedule `{name}` found for {on}"))
                     .hint("See `cairn schedule list`. For a schedule that is set on a volume, add --volume NAME.")
             })?;
-            change(global, volume.as_deref(), Vec::new(), vec![name.clone()])?;
+            change(global, volume.as_deref(), Vec::new(), vec![name.clone()], *yes)?;
             output::show(global.json, &Json(known), || {
                 let made = known.store.as_ref().map_or("snapshots", |_| "backups");
                 format!("removed schedule {name}; the {made} that it created are kept\n")
@@ -179,13 +187,19 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
     }
 }
 
-fn set(global: &Global, schedule: Schedule) -> Result<(), Failure> {
+fn set(global: &Global, schedule: Schedule, yes: bool) -> Result<(), Failure> {
     let volume = schedule.volume.as_deref();
     if schedule.store.is_none() {
         check_makes_no_backups(global, &schedule.name, volume)?;
     }
+    if let Some(ms) = schedule.keep_within_ms.filter(|ms| *ms < schedule.every_ms) {
+        output::print_stderr(format!(
+            "warning: --keep-within {} is shorter than the interval. `m` means minutes, and a month is 30d",
+            cairn_api::schedules::duration(ms)
+        ));
+    }
     // The server has filled in the defaults.
-    let mut stored = change(global, volume, vec![schedule.clone()], Vec::new())?;
+    let mut stored = change(global, volume, vec![schedule.clone()], Vec::new(), yes)?;
     stored.retain(|it| it.name == schedule.name);
     output::show(global.json, &Json(stored.first().unwrap_or(&schedule)), || {
         table(&stored)
@@ -254,27 +268,32 @@ fn change(
     volume: Option<&str>,
     set: Vec<Schedule>,
     remove: Vec<String>,
+    yes: bool,
 ) -> Result<Vec<Schedule>, Failure> {
     let volume = volume.filter(|name| *name != cairn_api::names::METADATA);
-    call(global, "change the schedule", async |meta| match volume {
+    let meta = &meta_client(global)?;
+    let send = async |confirm_deletion| match volume {
         Some(name) => {
             let request = UpdateVolumeRequest {
                 volume: VolumeSelector::name(name),
-                set_schedules: set,
-                remove_schedules: remove,
+                set_schedules: set.clone(),
+                remove_schedules: remove.clone(),
+                confirm_deletion,
                 ..Default::default()
             };
             Ok(meta.update_volume(request).await?.schedules)
         }
         None => {
             let request = ChangeSchedulesRequest {
-                set,
-                remove,
+                set: set.clone(),
+                remove: remove.clone(),
                 cancel_expiry: None,
+                confirm_deletion,
             };
             Ok(meta.change_schedules(request).await?.schedules)
         }
-    })
+    };
+    block_on(confirm_deletion(meta, "change the schedule", yes, send))
 }
 
 async fn all(meta: &MetaClient) -> Result<Schedules, ClientError> {

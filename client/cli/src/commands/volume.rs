@@ -340,6 +340,9 @@ pub(crate) struct SetVolume {
     /// --replicas or --profile: exceed the overcommit limit if necessary. With --serial: change it although the volume is in use
     #[arg(long, requires = "forcible")]
     pub(crate) force: bool,
+    /// Do not ask if a schedule then deletes existing snapshots or backups
+    #[arg(long, short)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args, Debug)]
@@ -914,8 +917,24 @@ fn update_request(args: &SetVolume) -> UpdateVolumeRequest {
     }
 }
 
+/// Sends `request`, and asks first if its labels bring the volume under a schedule that deletes something.
+async fn update_confirmed(
+    meta: &MetaClient,
+    args: &SetVolume,
+    request: UpdateVolumeRequest,
+) -> Result<Volume, Failure> {
+    let send = async |confirm_deletion| {
+        let request = UpdateVolumeRequest {
+            confirm_deletion,
+            ..request.clone()
+        };
+        cairn_ops::volumes::retry_while_in_use(async || meta.update_volume(request.clone()).await).await
+    };
+    super::confirm_deletion(meta, &format!("change volume `{}`", args.name), args.yes, send).await
+}
+
 async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
-    let volume = update(meta, &args.name, update_request(args)).await?;
+    let volume = update_confirmed(meta, args, update_request(args)).await?;
     output::show(global.json, &Json(&volume), || facts(&volume).render())
 }
 
@@ -932,7 +951,7 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
         ..Default::default()
     };
     let is_only_change = request == only_sharing;
-    let volume = update(&ops.meta, &args.name, request).await?;
+    let volume = update_confirmed(&ops.meta, args, request).await?;
     let now = if volume.shared {
         "shared"
     } else {

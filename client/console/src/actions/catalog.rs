@@ -9,6 +9,13 @@ use crate::params::Params;
 /// `menus` decides by the key whether a field is a menu.
 pub(super) type Field = (&'static str, &'static str, &'static str);
 
+/// The checkbox of `[--yes]`, for a command that asks only in some cases. A form shows it only below the question.
+pub(super) const CONSENT: Field = (
+    "yes",
+    "Make the change, and accept the loss that is described above",
+    "",
+);
+
 /// The harm that an action can do.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Danger {
@@ -173,7 +180,8 @@ const ALL: &[Action] = &[
     Action {
         id: "label", label: "Set label", call: "UpdateVolume", redirect_to: "volume",
         about: "Adds a label, or replaces its value. Schedules can select volumes by label.",
-        command: "volume set {on} --label {label}", fields: &[("label", "Label, as KEY=VALUE", "tier=gold")],
+        command: "volume set {on} --label {label} [--yes]",
+        fields: &[("label", "Label, as KEY=VALUE", "tier=gold"), CONSENT],
         bulk: Bulk::Separately, ..PLAIN
     },
     Action {
@@ -495,7 +503,7 @@ mod tests {
 
     #[test]
     fn actions_that_pass_the_yes_flag_are_marked_dangerous_and_have_a_preview() {
-        for action in all().filter(|it| it.command.contains("--yes")) {
+        for action in all().filter(|it| it.command.contains(" --yes")) {
             assert!(
                 action.danger == Danger::High && action.preview != Preview::None,
                 "{}",

@@ -3,7 +3,7 @@
 use cairn_ops::Failure;
 use maud::{Html, html};
 
-use super::catalog::{Bulk, Danger, Field, selection_name};
+use super::catalog::{Bulk, CONSENT, Danger, Field, selection_name};
 use super::menus::{self, Menu};
 use super::{Action, command_line, destination, preview};
 use crate::cache::PageContext;
@@ -46,11 +46,18 @@ pub(crate) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
     let action = Action::find(visit.params.get("what"))?;
     visit.require(action.call)?;
     let subjects = action.subjects(&visit.params)?;
-    Ok(render(visit, action, &subjects, html! {}).await)
+    Ok(render(visit, action, &subjects, html! {}, false).await)
 }
 
-/// Renders the form of `action`, with the `banners` of an earlier attempt above it.
-pub(super) async fn render(visit: &PageContext<'_>, action: &Action, subjects: &[&str], banners: Html) -> Page {
+/// Renders the form of `action`, with the `banners` of an earlier attempt above it. `has_question` says that
+/// the attempt has asked for a confirmation.
+pub(super) async fn render(
+    visit: &PageContext<'_>,
+    action: &Action,
+    subjects: &[&str],
+    banners: Html,
+    has_question: bool,
+) -> Page {
     let sent = &visit.params;
     let name = selection_name(subjects);
     let title = format!("{} {name}", action.label);
@@ -61,7 +68,7 @@ pub(super) async fn render(visit: &PageContext<'_>, action: &Action, subjects: &
         false => html! {},
     };
     let mut fields = Vec::new();
-    for it in action.used_fields() {
+    for it in action.used_fields().filter(|it| has_question || **it != CONSENT) {
         let menu = match needs_queries && !it.1.is_empty() {
             true => menus::of_field(visit, action, it.0).await,
             false => None,

@@ -207,7 +207,8 @@ pub(crate) async fn submit(visit: &PageContext<'_>) -> Response {
     // The commands have used up the time for which `visit` waits for responses.
     let visit = &PageContext::begin(visit.console, visit.params.clone()).await;
     // The form keeps only the volumes that have failed, so that submitting it again repeats nothing.
-    let mut page = form::render(visit, action, &results.remaining, banners).await;
+    let has_question = results.failures.iter().any(|it| it.message.contains("--yes"));
+    let mut page = form::render(visit, action, &results.remaining, banners, has_question).await;
     page.code = StatusCode::BAD_REQUEST;
     layout::render(visit, page)
 }

@@ -6,7 +6,7 @@ use cairn_api::names::METADATA;
 use cairn_api::schedules::duration;
 use maud::{Html, html};
 
-use super::catalog::{Action, Danger, Field, PLAIN};
+use super::catalog::{Action, CONSENT, Danger, Field, PLAIN};
 use super::form::button_with;
 use crate::cache::PageContext;
 
@@ -15,7 +15,7 @@ macro_rules! options {
         "--to={store} --every={every} --at={at} --time-zone={time-zone} --on={weekday} --window={window} \
          --keep={keep} --keep-within={keep-within} --keep-daily={keep-daily} --keep-weekly={keep-weekly} \
          --keep-monthly={keep-monthly} --verify-every={verify-every} --expire-deleted={expire-deleted} --lock={lock} \
-         --group-by={group-by} [--freeze]"
+         --group-by={group-by} [--freeze] [--yes]"
     };
 }
 
@@ -41,6 +41,7 @@ const FIELDS: &[Field] = &[
     ("lock", "Lock snapshots for", ""),
     ("group-by", "Sets by domain or label:KEY", ""),
     ("freeze", "Freeze the guest's file systems", ""),
+    CONSENT,
 ];
 
 const ABOUT_SET: &str = "Give an interval or a time of day, and at least one rule of what to keep. This replaces the \
@@ -69,8 +70,8 @@ pub(super) const ACTIONS: &[Action] = &[
     },
     Action {
         id: "remove-volume-schedule", label: "Remove schedule", call: "UpdateVolume", redirect_to: "schedules",
-        about: ABOUT_REMOVE, fields: &[("volume", "", "vm1")],
-        command: "schedule remove {on} --volume={volume}",
+        about: ABOUT_REMOVE, fields: &[("volume", "", "vm1"), CONSENT],
+        command: "schedule remove {on} --volume={volume} [--yes]",
         danger: Danger::Low, ..PLAIN
     },
     Action {

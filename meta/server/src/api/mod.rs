@@ -27,6 +27,7 @@ mod hosts;
 pub(crate) mod internal;
 mod load;
 mod logins;
+mod lowering;
 pub(crate) mod metered;
 mod mirrors;
 mod nodes;

@@ -14,6 +14,7 @@ use cairn_meta::convert::{
 };
 use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::readers::check_not_open;
+use cairn_meta::leader::retention::lowering::Losses;
 use cairn_meta::limits::{FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX};
 use cairn_meta::queries::snapshots::layer_of;
 use cairn_meta::queries::volumes::with_usage;
@@ -467,6 +468,10 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
             schedules: schedule_edits(&request.set_schedules, request.remove_schedules, from_schedule)?,
         },
     };
+    let may_change_rules = !update.settings.labels.is_empty() || !update.settings.schedules.is_empty();
+    if may_change_rules && !request.confirm_deletion {
+        super::lowering::check(&call, update.clone(), Losses::of_update).await?;
+    }
     let make = move |cluster: &ClusterView<'_>, _: &Access| {
         if (update.name.is_some() || update.serial.is_some()) && !update.force {
             cluster.check_unplugged(&update.volume, false)?;
@@ -537,7 +542,13 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
     super::backups::check_stores(&call, &request.set).await?;
     let schedules = schedule_edits(&request.set, request.remove, from_cluster_schedule)?;
     let change: Command = match request.cancel_expiry {
-        None => command::ChangeSchedules { schedules }.into(),
+        None => {
+            let change = command::ChangeSchedules { schedules };
+            if !request.confirm_deletion {
+                super::lowering::check(&call, change.clone(), Losses::of_schedules).await?;
+            }
+            change.into()
+        }
         Some(volume) if schedules.is_empty() => command::CancelExpiry { volume }.into(),
         Some(_) => {
             let message = "`cancel_expiry` can't be combined with changes of schedules: send two requests";

@@ -47,7 +47,7 @@ impl UpkeepPlanner {
             request: RequestId(((u128::from(now_ms) << 64) | number).to_be_bytes()),
             spec: Box::new(spec),
         };
-        due.filter(|spec| spec.kind != JobKind::Expire || !is_being_restored(state, &spec.store, &spec.series))
+        due.filter(|spec| spec.kind != JobKind::Expire || !state.is_restoring_from(&spec.store, &spec.series))
             .filter(|spec| room.admit(spec))
             .zip(FIRST_REQUEST..)
             .map(job)
@@ -98,18 +98,6 @@ impl<'a> Room<'a> {
         }
         has_room
     }
-}
-
-/// Returns whether a restore from `series` in `store` is queued or running. No schedule deletes a backup of that series
-/// meanwhile (rule SC6).
-fn is_being_restored(state: &State, store: &str, series: &str) -> bool {
-    // A volume in the trash relies on its pin (rule IR5), so that it does not stop the retention for days.
-    let filling = state
-        .filling_volumes()
-        .filter(|(id, _)| state.volumes()[id].trash.is_none());
-    let open = state.backups.open.values().map(|job| &job.spec);
-    let mut specs = open.chain(filling.map(|(_, origin)| &origin.spec));
-    specs.any(|it| it.kind == JobKind::Restore && it.store == store && it.series == series)
 }
 
 /// Returns whether `task` has failed too recently to be retried. `every_ms` is its regular interval.
@@ -185,9 +173,10 @@ fn due_for_deleted(state: &State, id: VolumeId, now_ms: u64) -> Vec<JobSpec> {
 /// correct a wrong rule, and still lose backups to the jobs that wait in the queue.
 pub(super) fn retention_of(state: &State, job: &Job, now_ms: Option<u64>) -> (u32, Option<JobRetention>) {
     let spec = &job.spec;
-    if state.upkeep.is_final(job) {
+    if state.is_final_expiry(job) {
         let retention = JobRetention {
             drop_all: true,
+            now_unix_ms: Some(job.created_ms),
             ..JobRetention::default()
         };
         return (0, Some(retention));
@@ -196,7 +185,9 @@ pub(super) fn retention_of(state: &State, job: &Job, now_ms: Option<u64>) -> (u3
         .owner
         .filter(|_| matches!(spec.kind, JobKind::Backup | JobKind::Expire));
     let series = owner.and_then(|id| state.backups.series_in(&spec.store, id));
-    if spec.kind == JobKind::Backup && series.is_some_and(|it| is_being_restored(state, &spec.store, &it.id)) {
+    let is_trashed = owner.is_some_and(|id| state.volumes().get(&id).is_some_and(|it| it.trash.is_some()));
+    let is_restoring = series.is_some_and(|it| state.is_restoring_from(&spec.store, &it.id));
+    if is_restoring || (is_trashed && spec.kind == JobKind::Expire) {
         return (0, None);
     }
     match owner.and_then(|id| state.backup_schedule(id, &spec.store, &spec.schedule)) {

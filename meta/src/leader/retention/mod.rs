@@ -13,6 +13,7 @@
 //!    that was deleted with `when_unused` (rules TR1 and TR2).
 
 mod domains;
+pub mod lowering;
 mod policy;
 mod purge;
 mod savings;

@@ -10,6 +10,7 @@ use cairn_proto::planted::Planted;
 
 use super::PlanInputs;
 use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX};
+use crate::state::State;
 use crate::state::command::{Command, DeleteSnapshots, DropFormerKeys, EndLocks, PurgeVolume, UndoImport, VolumeRef};
 use crate::state::history::{Snapshot, SnapshotKind, SnapshotOptions};
 use crate::state::model::{Device, DeviceState};
@@ -69,7 +70,7 @@ impl PlanInputs<'_> {
                 let is_due = is_over(stay.until_ms) && !self.state.is_protected(*id);
                 return Vec::from_iter(is_due.then(|| self.delete((*id, None), "the trash retention period expired")));
             }
-            let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
+            let expired = deletable(self.state, *id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
             let mut outdated =
                 BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "the snapshot expired".to_string())));
             for (name, schedule) in self.state.snapshot_schedules(volume) {
@@ -90,7 +91,7 @@ impl PlanInputs<'_> {
 
     /// Returns the snapshots of volume `id` that the schedule `name` has taken, and no longer keeps.
     fn surplus(&self, id: VolumeId, name: &str, schedule: &Schedule) -> Vec<Layer> {
-        let own = Vec::from_iter(self.by_priority(id, name));
+        let own = Vec::from_iter(by_priority(self.state, id, name));
         let points = Vec::from_iter(own.iter().map(|(_, it)| RestorePoint {
             taken_ms: it.taken_ms,
             is_good: true,
@@ -209,9 +210,8 @@ impl PlanInputs<'_> {
             let volume = &self.state.volumes()[&id];
             let usage = |layer| self.usage.sum(self.state, id, layer, Some(device)).unwrap_or_default();
             // Take only one snapshot per volume at a time, because the space that two would free together is unknown.
-            let spare = self.deletable(id).filter(|(layer, snapshot)| {
-                let is_newest = self
-                    .by_priority(id, &snapshot.schedule)
+            let spare = deletable(self.state, id).filter(|(layer, snapshot)| {
+                let is_newest = by_priority(self.state, id, &snapshot.schedule)
                     .next()
                     .is_some_and(|it| it.0 == *layer);
                 !snapshot.schedule.is_empty() && !is_newest && !snapshot.is_cloned() && !(self.is_read)(id, *layer)
@@ -238,35 +238,6 @@ impl PlanInputs<'_> {
         Vec::from_iter(victims.into_iter().map(|(.., victim)| victim)).into_iter()
     }
 
-    /// Iterates over the snapshots of volume `id` that the leader may consider for automatic deletion, oldest first.
-    /// Skips those that may be in use without the leader's knowledge, because a recovery of lost metadata may have
-    /// missed their clones or the client that has attached the volume.
-    fn deletable(&self, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
-        let volume = &self.state.volumes()[&id];
-        let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
-        all.filter(|(_, snapshot)| {
-            snapshot.kind == SnapshotKind::Live
-                && !snapshot.is_point()
-                && !snapshot.may_have_clones
-                && !volume.unclaimed
-        })
-    }
-
-    /// Iterates over the snapshots that `schedule` has taken of volume `id`, those most worth keeping first. Newer ones
-    /// come first, except that snapshots with the same content as a newer one come last. Otherwise identical snapshots
-    /// of a guest that only reads would push out all the distinct ones.
-    fn by_priority(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
-        let mut different = Vec::<(Layer, &Snapshot)>::new();
-        let mut equal = Vec::new();
-        for (layer, snapshot) in self.deletable(id).rev().filter(|(_, it)| it.schedule == schedule) {
-            match different.last().is_some_and(|(_, newer)| newer.equals(snapshot)) {
-                true => equal.push((layer, snapshot)),
-                false => different.push((layer, snapshot)),
-            }
-        }
-        different.into_iter().chain(equal)
-    }
-
     fn delete(&self, (id, layer): Victim, cause: &str) -> Command {
         let cause = cause.to_string();
         match layer {
@@ -285,4 +256,34 @@ impl PlanInputs<'_> {
             .into(),
         }
     }
+}
+
+/// Iterates over the snapshots of volume `id` that the leader may consider for automatic deletion, oldest first.
+/// Skips those that may be in use without the leader's knowledge, because a recovery of lost metadata may have
+/// missed their clones or the client that has attached the volume.
+fn deletable(state: &State, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
+    let volume = &state.volumes()[&id];
+    let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
+    all.filter(|(_, snapshot)| {
+        snapshot.kind == SnapshotKind::Live && !snapshot.is_point() && !snapshot.may_have_clones && !volume.unclaimed
+    })
+}
+
+/// Iterates over the snapshots that `schedule` has taken of volume `id`, those most worth keeping first. Newer ones
+/// come first, except that snapshots with the same content as a newer one come last. Otherwise identical snapshots
+/// of a guest that only reads would push out all the distinct ones.
+pub(super) fn by_priority<'a>(
+    state: &'a State,
+    id: VolumeId,
+    schedule: &str,
+) -> impl Iterator<Item = (Layer, &'a Snapshot)> {
+    let mut different = Vec::<(Layer, &Snapshot)>::new();
+    let mut equal = Vec::new();
+    for (layer, snapshot) in deletable(state, id).rev().filter(|(_, it)| it.schedule == schedule) {
+        match different.last().is_some_and(|(_, newer)| newer.equals(snapshot)) {
+            true => equal.push((layer, snapshot)),
+            false => different.push((layer, snapshot)),
+        }
+    }
+    different.into_iter().chain(equal)
 }

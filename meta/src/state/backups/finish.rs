@@ -148,6 +148,7 @@ impl State {
                 let run = command.run.clone();
                 let old = order.owner.and_then(|old| self.backups.series.get_mut(&(old, number)));
                 let named_ms = old.as_ref().map_or(0, |old| old.named_ms).max(job.created_ms);
+                let schedules = old.as_ref().map(|old| old.schedules.clone()).unwrap_or_default();
                 old.into_iter().for_each(Series::mark_incomplete);
                 let expected = self.backups.series.get(&(command.restored, number));
                 let series = Series {
@@ -155,6 +156,7 @@ impl State {
                     run,
                     since_ms: time_ms,
                     named_ms,
+                    schedules,
                     scheduled: expected.map(|it| it.scheduled.clone()).unwrap_or_default(),
                     ..Series::default()
                 };

@@ -25,7 +25,7 @@ mod settings;
 pub(crate) mod tests;
 pub mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::names::RESTORING;
 use cairn_api::{Code, admin};
@@ -132,6 +132,8 @@ record! {
         pub last: Option<BackupRecord>,
         /// The last successful backup of each schedule, by schedule name.
         pub scheduled: BTreeMap<String, BackupRecord>,
+        /// Names of all schedules that may have made a backup of the series, including removed ones (rule SC7).
+        pub schedules: BTreeSet<String>,
         /// Bytes of the volume that the last successful backup could not read (rule BK11).
         pub lost_bytes: u64,
         /// Time (Unix milliseconds) and cause of the failure, if the last backup failed.
@@ -313,6 +315,13 @@ impl Series {
     /// Returns the time and cause of the last backup's failure, unless it succeeded or was only cancelled.
     pub fn failing(&self) -> Option<&(u64, JobFailureReason)> {
         self.failure.as_ref().filter(|(_, it)| !it.is(Code::Cancelled))
+    }
+
+    /// Returns whether the record suggests that the schedule `name` has made backups of this series.
+    pub(crate) fn knows_schedule(&self, name: &str) -> bool {
+        self.schedules.contains(name)
+            || self.scheduled.contains_key(name)
+            || self.schedules.len() >= crate::limits::SERIES_SCHEDULES_MAX
     }
 
     /// Marks the recorded backups as possibly incomplete, so that each schedule makes its next backup even if the

@@ -6,7 +6,7 @@ use cairn_api::names::{METADATA, RESTORING};
 use cairn_proto::ids::{Layer, VolumeId};
 
 use super::{Job, JobKind, JobSpec, METADATA_ID, RestoreOptions, Series, Store, tenant_of};
-use crate::limits::{JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, TEXT_BYTES_MAX};
+use crate::limits::{BACKUP_NAME_LEAD_MS, JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, SERIES_SCHEDULES_MAX, TEXT_BYTES_MAX};
 use crate::state::access::principals::check_name;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails, JobName};
@@ -72,6 +72,7 @@ impl State {
         }
         if order.kind == JobKind::Delete {
             self.check_backup_unused(&order.store, &order.series, &order.backup)?;
+            self.check_not_restoring(order)?;
         }
         let stores = &self.backups.stores;
         if !stores.contains_key(&order.store) && stores.len() >= STORES_MAX {
@@ -87,6 +88,22 @@ impl State {
             ));
         }
         order.restore.as_ref().map_or(Ok(()), |it| self.check_restore(it))
+    }
+
+    /// Refuses the deletion `order` while a restore job needs one of its backups. A job that has not begun
+    /// would no longer find it.
+    fn check_not_restoring(&self, order: &JobSpec) -> Result<(), Refusal> {
+        let restoring = self.backups.open.iter().find(|(_, Job { spec, .. })| {
+            spec.kind == JobKind::Restore
+                && (&spec.store, &spec.series) == (&order.store, &order.series)
+                && (order.backup.is_empty() || order.backup == spec.backup)
+        });
+        let Some((id, job)) = restoring else { return Ok(()) };
+        let message = format!(
+            "job {id} is restoring backup {}@{}: wait for it, or run `cairn backup cancel {id}`",
+            order.volume, job.spec.backup
+        );
+        Err(Refusal::new(Code::BackupInUse, message))
     }
 
     /// Returns whether the queue lacks room for one job like `spec` for each of `volumes`. Scheduled jobs have a limit
@@ -214,6 +231,8 @@ impl State {
             .filter_map(|(order, _)| self.backups.series_in(&order.store, order.owner?));
         let named_ms = known
             .map(|series| series.named_ms.saturating_add(1000))
+            // A name from a clock that was ahead must not date all later backups.
+            .filter(|next_ms| next_ms.saturating_sub(time_ms) <= BACKUP_NAME_LEAD_MS)
             .fold(time_ms, u64::max);
         let group_volumes = jobs.len() as u32;
         for (mut order, snapshot) in jobs {
@@ -231,7 +250,11 @@ impl State {
                     since_ms: time_ms,
                     ..Series::default()
                 };
-                self.backups.series.get_or_insert_with((owner, number), new).named_ms = named_ms;
+                let series = self.backups.series.get_or_insert_with((owner, number), new);
+                series.named_ms = named_ms;
+                if !order.schedule.is_empty() && series.schedules.len() < SERIES_SCHEDULES_MAX {
+                    series.schedules.insert(order.schedule.clone());
+                }
                 order.backup = utc_stamp(named_ms);
                 self.take_back_identity(time_ms, &order);
             }

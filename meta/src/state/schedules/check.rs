@@ -18,6 +18,26 @@ fn require(condition: bool, message: &str) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(invalid(message)) }
 }
 
+/// Checks that the schedules `new` of one volume keep at most `SCHEDULE_BACKUPS_MAX` backups in each store, or no more
+/// than the schedules `old` that they replace. All backups of a series share one catalog, and stop when that is full.
+pub(in crate::state) fn check_backups_fit(old: &[&Schedule], new: &[&Schedule]) -> Result<(), Refusal> {
+    for store in new.iter().filter_map(|it| it.store.as_ref()) {
+        let kept = |all: &[&Schedule]| {
+            let in_store = all.iter().filter(|it| it.store.as_ref() == Some(store));
+            in_store.map(|it| it.max_retained()).fold(0, u32::saturating_add)
+        };
+        if kept(new) > kept(old).max(SCHEDULE_BACKUPS_MAX) {
+            let message = format!(
+                "the schedules of a volume would keep up to {} backups in store `{store}`, but the limit is \
+                 {SCHEDULE_BACKUPS_MAX}: keep fewer",
+                kept(new)
+            );
+            return Err(Refusal::new(cairn_api::Code::TooMany, message));
+        }
+    }
+    Ok(())
+}
+
 impl ClusterSchedule {
     pub(super) fn check(&self, name: &str) -> Result<(), Refusal> {
         match &self.selector {

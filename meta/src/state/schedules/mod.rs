@@ -13,6 +13,7 @@ pub mod upkeep;
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::VolumeId;
+pub(in crate::state) use check::check_backups_fit;
 pub use timing::Timing;
 
 use super::backups::METADATA_ID;
@@ -120,6 +121,11 @@ record! {
 }
 
 impl Selector {
+    /// Returns whether the selector includes all that `other` does.
+    fn includes(&self, other: &Selector) -> bool {
+        self == other || (*self == Selector::All && *other != Selector::Metadata)
+    }
+
     /// Returns whether the selector includes `volume`.
     pub fn selects(&self, volume: &Volume) -> bool {
         match self {
@@ -200,6 +206,15 @@ impl State {
         let new = edited(self.cluster_schedules(), &command.schedules);
         check_count(new.len(), CLUSTER_SCHEDULES_MAX, "cluster-wide schedules")?;
         new.iter().try_for_each(|(name, it)| it.check(name))?;
+        for ClusterSchedule { selector, .. } in command.schedules.values().flatten() {
+            for narrow in new.values().map(|it| &it.selector).filter(|it| selector.includes(it)) {
+                let [before, after] = [self.cluster_schedules(), &new].map(|all| {
+                    let meeting = all.values().filter(|it| it.selector.includes(narrow));
+                    Vec::from_iter(meeting.map(|it| &it.schedule))
+                });
+                check_backups_fit(&before, &after)?;
+            }
+        }
         let old = std::mem::replace(&mut self.settings.schedules, new);
         for (name, edit) in &command.schedules {
             if old.get(name) == edit.as_ref() {

@@ -125,13 +125,6 @@ impl UpkeepState {
         deleted.clear();
     }
 
-    /// Returns whether `job` is to delete all backups that its schedule has made of a deleted volume. That is no longer
-    /// so if the expiry has been cancelled or postponed since the job was queued.
-    pub(crate) fn is_final(&self, job: &Job) -> bool {
-        let pending = UpkeepTask::of(&job.spec).and_then(|task| self.deleted.get(&task));
-        job.spec.drops_all() && pending.is_some_and(|it| it.expires_ms() <= job.created_ms)
-    }
-
     fn remove(&mut self, task: &UpkeepTask) {
         self.done.remove(task);
         self.failed.remove(task);
@@ -183,6 +176,27 @@ impl State {
         &self.upkeep
     }
 
+    /// Returns whether `job` is to delete all backups that its schedule has made of a deleted volume. That is no longer
+    /// so if the expiry has been cancelled or postponed since the job was queued, or while a restore needs them.
+    pub(crate) fn is_final_expiry(&self, job: &Job) -> bool {
+        let pending = UpkeepTask::of(&job.spec).and_then(|task| self.upkeep.deleted.get(&task));
+        job.spec.drops_all()
+            && pending.is_some_and(|it| it.expires_ms() <= job.created_ms)
+            && !self.is_restoring_from(&job.spec.store, &job.spec.series)
+    }
+
+    /// Returns whether a restore from `series` in `store` is queued or running. No schedule deletes a backup of that
+    /// series meanwhile (rule SC6).
+    pub(crate) fn is_restoring_from(&self, store: &str, series: &str) -> bool {
+        // A volume in the trash relies on its pin (rule IR5), so that it does not stop the retention for days.
+        let filling = self
+            .filling_volumes()
+            .filter(|(id, _)| self.volumes[id].trash.is_none());
+        let open = self.backups.open.values().map(|job| &job.spec);
+        let mut specs = open.chain(filling.map(|(_, origin)| &origin.spec));
+        specs.any(|it| it.kind == JobKind::Restore && it.store == store && it.series == series)
+    }
+
     /// Returns whether a schedule still requires `task`.
     pub(crate) fn is_required(&self, task: &UpkeepTask) -> bool {
         let requires = |(name, store, schedule): (&str, &str, &Schedule)| {
@@ -231,7 +245,7 @@ impl State {
         let Some(task) = UpkeepTask::of(spec) else { return };
         let is_deleted = self.is_deleted(task.volume);
         // A job that was queued before the deletion has kept the newest backup, so it does not end the task.
-        if is_deleted && !self.upkeep.is_final(job) {
+        if is_deleted && !self.is_final_expiry(job) {
             return;
         }
         for other in self.upkeep.with_results(task.volume) {

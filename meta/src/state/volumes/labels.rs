@@ -17,7 +17,7 @@ use crate::state::events::{Event, EventDetails};
 use crate::state::identity::serial_event;
 use crate::state::model::{State, Volume};
 use crate::state::policy::tenants::check_volume_name;
-use crate::state::schedules::Schedule;
+use crate::state::schedules::{Schedule, check_backups_fit};
 use crate::state::volumes::settings::SettingsPatch;
 use crate::state::{Outcome, Refusal, is_name};
 
@@ -232,6 +232,8 @@ impl State {
             );
             return Err(Refusal::new(Code::TooMany, message));
         }
+        let [before, after] = [old, &new].map(|it| Vec::from_iter(self.schedules_of(it).into_values()));
+        check_backups_fit(&before, &after)?;
         if let Some(profile) = profile.as_ref().filter(|name| **name != old.profile) {
             self.assign_profile(id, &mut new, profile)?;
         }

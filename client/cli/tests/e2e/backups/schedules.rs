@@ -167,3 +167,40 @@ fn a_regular_verification_finds_damage(sh: &Shell) {
         status.contains("backup-damaged") && status.contains("rotten")
     });
 }
+
+#[test]
+fn a_lower_retention_says_what_it_deletes_and_asks() {
+    share_a_cluster(&[lower_retention_asks]);
+}
+
+fn lower_retention_asks(sh: &Shell) {
+    create_with_data(sh, "asked");
+    let snapshots = "cairn schedule set snaps --volume asked --every 366d";
+    let saved = "cairn schedule set saved --label tier=asked --every 366d --to local";
+    sh.ok(&format!(
+        "cairn volume set asked --label tier=asked; {snapshots} --keep 9; {saved} --keep 9"
+    ));
+    let snapshot = || {
+        let all = fields(&sh.json("snapshot list asked")["snapshots"], "asked", "name");
+        all.into_iter().find(|name| name.starts_with("auto-"))
+    };
+    eventually(sh, || {
+        let jobs = sh.json("backup jobs --all");
+        snapshot().is_some() && fields(&jobs["jobs"], "asked", "state") == ["done"]
+    });
+    let backup = backups(sh, "asked", "name").remove(0);
+    let before = sh.json("schedule list");
+    sh.fails(&format!("{snapshots} --keep-within 1m"), 6, &snapshot().unwrap());
+    sh.fails(&format!("{saved} --keep 1"), 6, &backup);
+    sh.fails(&format!("{saved} --keep 0"), 2, "keep 1 to");
+    assert_eq!(sh.json("schedule list"), before);
+
+    sh.ok(&format!(
+        "{snapshots} --keep 10; {saved} --keep 1 --yes; cairn volume set asked --remove-label tier"
+    ));
+    sh.fails("cairn volume set asked --label tier=asked", 6, &backup);
+    sh.ok("cairn volume set asked --label tier=asked --yes");
+    sh.fails("cairn backup delete asked@lost", 6, "whose catalogs were lost");
+    sh.ok("cairn backup delete asked@lost --yes");
+    assert_eq!(backups(sh, "asked", "name"), [backup]);
+}

@@ -106,6 +106,29 @@ fn schedules(dev: &Dev) -> Value {
 }
 
 #[test]
+fn an_edit_that_lowers_a_retention_shows_the_loss_and_needs_consent() {
+    if !set_up() {
+        return;
+    }
+    let mut dev = start();
+    let browser = &sign_in(&mut dev);
+    let dev = &dev;
+    ends(dev, 0, "schedule set yearly --volume demo --every 366d --keep 3");
+    let has_snapshot = || ends(dev, 0, "snapshot list demo").contains("auto-");
+    assert!(wait_until(PROGRAM_BOUND, has_snapshot));
+    browser.click("Schedules");
+    browser.click_in_row("yearly", "Edit");
+    browser.clear("keep");
+    browser.submit(&[("keep", "1")]);
+    browser.sees("#refusal", "deletes 1 of the 1 snapshots");
+    assert_eq!(schedules(dev)[0]["keep"], 3);
+    browser.toggle("yes");
+    browser.submit(&[]);
+    browser.sees(".banners", "Done: cairn schedule set yearly");
+    assert_eq!(schedules(dev)[0]["keep"], 1);
+}
+
+#[test]
 fn an_edit_of_a_schedule_changes_only_what_the_operator_has_changed() {
     if !set_up() {
         return;

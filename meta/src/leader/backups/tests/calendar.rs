@@ -188,3 +188,68 @@ fn a_queued_expiry_can_be_postponed_and_cancelled() {
         assert_eq!(leader.upkeep_at(70 * DAY).is_some(), expires_later);
     }
 }
+
+#[test]
+fn a_backup_under_a_clock_that_is_ahead_does_not_date_the_later_ones() {
+    let mut leader = Leader::with_volumes(1);
+    let mut names = Vec::new();
+    for (job, unix_ms) in (1..).zip([365 * DAY, DAY, DAY]) {
+        leader.unix_ms = unix_ms;
+        let command = crate::state::backups::tests::backup(&leader.fixture.0, &[V]);
+        leader.apply(command).unwrap();
+        names.push(leader.fixture.0.backups.open[&job].spec.backup.clone());
+        leader.apply(done(job)).unwrap();
+    }
+    assert_eq!(names, ["19710101T000000Z", "19700102T000000Z", "19700102T000001Z"]);
+}
+
+fn restore_from_the_series() -> Command {
+    let spec = JobSpec {
+        series: "series".into(),
+        backup: "b".into(),
+        ..restore("v0", "new")
+    };
+    queue(77, spec).into()
+}
+
+#[test]
+fn a_queued_expiry_deletes_nothing_once_a_restore_is_queued_or_the_volume_is_in_the_trash() {
+    for change in [restore_from_the_series(), trash("v0", false).into()] {
+        let mut leader = Leader::after_first_night(&expiring(30));
+        let job = leader.upkeep_at(START + 9 * DAY).unwrap();
+        assert!(to_job(&leader.fixture.0, job, None).keep > 0);
+        leader.apply(change).unwrap();
+        assert_eq!(to_job(&leader.fixture.0, job, None).keep, 0);
+    }
+}
+
+#[test]
+fn a_queued_expiry_of_a_deleted_volume_waits_for_a_later_restore() {
+    let mut leader = Leader::after_first_night(&expiring(30));
+    leader.delete();
+    let job = leader.upkeep_at(100 * DAY).unwrap();
+    leader.apply(restore_from_the_series()).unwrap();
+    assert!(!leader.drops_all(job));
+    leader.apply(done(job)).unwrap();
+    leader.apply(failed(job + 1, Code::StoreUnreachable)).unwrap();
+    let again = leader.upkeep_at(101 * DAY).unwrap();
+    assert!(leader.drops_all(again));
+}
+
+#[test]
+fn a_backup_that_a_restore_job_needs_cannot_be_deleted() {
+    let mut leader = Leader::after_first_night(&nightly());
+    leader.apply(restore_from_the_series()).unwrap();
+    for (backup, code) in [
+        ("b", Some(Code::BackupInUse)),
+        ("", Some(Code::BackupInUse)),
+        ("other", None),
+    ] {
+        let spec = JobSpec {
+            series: "series".into(),
+            backup: backup.into(),
+            ..order(JobKind::Delete, "v0")
+        };
+        assert_eq!(leader.apply(queue(78, spec)).err().map(|it| it.code), code);
+    }
+}

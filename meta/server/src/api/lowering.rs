@@ -1,0 +1,48 @@
+//! Refuses an unconfirmed change that would let a schedule delete existing snapshots or backups (rule SC7).
+
+use std::time::Duration;
+
+use cairn_api::admin::ListBackupsRequest;
+use cairn_meta::leader::retention::lowering::Losses;
+use cairn_meta::limits::LOSS_LISTING_MS;
+use cairn_meta::state::State;
+use cairn_meta::state::command::{Command, Logged};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use crate::api::backups::list_backups;
+use crate::api::call::{Call, refusal_status};
+
+/// Fails with `would-delete` if `losses_of` finds that `change` deletes something. Any other refusal of the change
+/// comes first, so that nobody confirms a request that then fails.
+pub(super) async fn check<C: Into<Command> + Send + 'static>(
+    call: &Call,
+    change: C,
+    losses_of: fn(&State, &C, u64) -> Losses,
+) -> Result<(), Status> {
+    let by = Some(call.caller.clone());
+    let read = call.read(move |cluster, _| {
+        let time_ms = cluster.clocks().stamp_ms();
+        let losses = losses_of(cluster.state, &change, time_ms);
+        if !losses.is_empty() {
+            let command = change.into();
+            cluster.state.clone().apply(&Logged { time_ms, by, command })?;
+        }
+        Ok(losses)
+    });
+    let losses = read.await?;
+    let deadline = Instant::now() + Duration::from_millis(LOSS_LISTING_MS);
+    let mut listed = Vec::new();
+    for loss in losses.series() {
+        let request = ListBackupsRequest {
+            store: loss.store.clone(),
+            series: loss.series.clone(),
+            ..Default::default()
+        };
+        let response = timeout_at(deadline, list_backups(call.clone(), request)).await;
+        // An empty list may only mean that the caller may not see the backups, or that the catalog can't be read.
+        let backups = response.ok().and_then(Result::ok).map(|it| it.backups);
+        listed.push(backups.filter(|it| !it.is_empty()));
+    }
+    losses.check(&listed).map_err(refusal_status)
+}

@@ -58,6 +58,8 @@ pub(crate) async fn follow(
     let mut reached = 0;
     let mut moved = Instant::now();
     let mut announced = String::new();
+    let mut failed_passes = None;
+    let mut has_seen_pass_fail = false;
     loop {
         let response = ops
             .meta
@@ -77,6 +79,12 @@ pub(crate) async fn follow(
         let volume = response.volume.unwrap_or_default();
         if volume.origin.is_none() || !wait {
             return Ok(volume);
+        }
+        let before = failed_passes.replace(response.failed_passes);
+        let has_pass_failed = response.failed_passes > 0 && before.is_some_and(|it| it != response.failed_passes);
+        // The first pass that fails may have begun before the operator removed the cause and ran this command.
+        if has_pass_failed && std::mem::replace(&mut has_seen_pass_fail, true) {
+            return Err(origin_damaged(clone));
         }
         if let Some(session) = session.filter(|_| volume.attachment.is_none_or(|holder| holder.repair_worker)) {
             drop(held.take());
@@ -103,4 +111,22 @@ pub(crate) async fn follow(
         meter.set_position(response.flattened_bytes);
         tokio::time::sleep(JOB_POLL_INTERVAL).await;
     }
+}
+
+fn origin_damaged(clone: &admin::Volume) -> Failure {
+    let name = &clone.name;
+    let what = format!("volume `{name}` still depends on its origin, which has damaged blocks; the rest is copied");
+    let origin = clone.origin.as_ref();
+    let hint = match origin.and_then(|it| it.backup.as_ref().zip(it.store.as_ref())) {
+        Some((backup, store)) => format!(
+            "`cairn events --volume {name}` has the ranges. Overwrite them, or accept zeroes with `cairn backup \
+             restore {backup} {name} --store {store} --now --resume --skip-damaged`. Then run `cairn volume flatten \
+             {name}`."
+        ),
+        None => format!(
+            "See `cairn status`. Overwrite or discard those blocks in `{name}`, and delete its snapshots that have \
+             them. Then run `cairn volume flatten {name}`."
+        ),
+    };
+    Failure::new(FailureKind::Damaged, what).hint(hint)
 }

@@ -673,6 +673,8 @@ pub struct AttachmentReport {
     pub revision: Revision,
     /// For a clone that is being flattened (filled with the data of its origin snapshot), the progress in bytes.
     pub flattened_bytes: u64,
+    /// For such a clone, the number of passes over the origin that have left only blocks which can't be read.
+    pub failed_flatten_passes: u32,
     /// For each group, the progress of comparing its replicas, in percent.
     pub compared_percents: Vec<u8>,
     /// The status of each of the volume's groups.

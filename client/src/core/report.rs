@@ -137,6 +137,7 @@ impl ClientCore {
                 is_repair_worker: volume.is_repair,
                 serves_initiators: self.gates.serves_initiators(volume.description.id),
                 flattened_bytes: attachment.coordinator.flattened_bytes(),
+                failed_flatten_passes: attachment.coordinator.failed_flatten_passes(),
                 groups,
             };
             let mut members = report.groups.iter().flat_map(|group| &group.members);

@@ -531,6 +531,7 @@ impl AttachmentReport {
                 .map(wire_group)
                 .collect(),
             flattened_bytes: self.flattened_bytes,
+            failed_flatten_passes: self.failed_flatten_passes,
             mark: self.mark,
             revision: self.revision.0,
             damaged_blocks: sum(|group| group.damage_found),

@@ -61,6 +61,7 @@ impl Leader {
                 if self.view(cx).holds(access, volume) {
                     let observations = &mut self.term.observations;
                     observations.record_flatten_progress(volume, raw_report.flattened_bytes, cx.now);
+                    observations.record_failed_flatten_passes(volume, raw_report.failed_flatten_passes);
                     let mark = (raw_report.mark, Revision(raw_report.revision));
                     observations.record_marked_report(volume, report.clone(), mark, cx.state, cx.now);
                     observations.record_waits(volume, &report, &waits, cx.state, cx.now);

@@ -52,6 +52,11 @@ pub fn flattened_bytes(cluster: &ClusterView<'_>, id: VolumeId) -> u64 {
     cluster.leader.observations().flattened_bytes(id)
 }
 
+/// Returns how many passes over the origin of clone `id` have left only unreadable blocks, as its holder last reported.
+pub fn failed_flatten_passes(cluster: &ClusterView<'_>, id: VolumeId) -> u32 {
+    cluster.leader.observations().failed_flatten_passes(id)
+}
+
 /// Returns what the flattening of clone `id` is waiting for, or `None` if nothing is known to hold it up.
 pub fn flatten_obstacle(cluster: &ClusterView<'_>, id: VolumeId) -> Option<&'static str> {
     cluster

@@ -680,8 +680,8 @@ impl fmt::Display for Notice {
             }
             Notice::OriginUnreadable(range) => write!(
                 f,
-                "flattening the clone is stalled, because its origin snapshot can't be read at blocks {range}: see \
-                 `cairn status`"
+                "flattening the clone can't finish, because its origin can't be read at blocks {range}: see `cairn \
+                 status`"
             ),
             Notice::Full { group, device } => {
                 write!(f, "group {group}: device {device} is full: add devices or discard data")

@@ -276,6 +276,9 @@ pub(super) const VIEWS_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// them for remaining index pages of deleted snapshots.
 pub(super) const VIEWS_PAUSE_MAX: Duration = Duration::from_secs(2);
 
+/// Delay before a flattening tries the blocks again that it could not read from the origin.
+pub(super) const FLATTEN_PASS_PAUSE: Duration = Duration::from_secs(3);
+
 /// Maximum number of outstanding `Views` requests (which carry the volume's table of snapshots) to a device before it
 /// counts as unavailable.
 pub(super) const VIEWS_OPEN_MAX: usize = 512;

@@ -248,9 +248,10 @@ async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result
             to_volume(id, volume),
             flattened_bytes,
             queries::volumes::flatten_obstacle(cluster, id),
+            queries::volumes::failed_flatten_passes(cluster, id),
         ))
     });
-    let (mut volume, flattened_bytes, obstacle) = read.await?;
+    let (mut volume, flattened_bytes, obstacle, failed_passes) = read.await?;
     if volume.origin.is_some() && !volume.flatten {
         volume = change_volume(
             &call,
@@ -264,6 +265,7 @@ async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result
         volume: Some(volume),
         flattened_bytes,
         waiting_for: obstacle.unwrap_or_default().to_string(),
+        failed_passes,
     })
 }
 

@@ -30,6 +30,8 @@ pub(super) struct BackgroundTasks {
     /// For each clone that is being flattened (filled with its origin's data): the number of bytes done, and the time
     /// at which that number last changed.
     flattened: BTreeMap<VolumeId, (u64, Time)>,
+    /// For each such clone whose origin has unreadable blocks: the number of its holder's passes that have left them.
+    failed_passes: BTreeMap<VolumeId, u32>,
 }
 
 impl BackgroundTasks {
@@ -65,8 +67,9 @@ impl BackgroundTasks {
         let mut flattens = Vec::new();
         self.requested.retain(|_, until| *until > now);
         self.backoff.retain(|_, until| *until > now);
-        self.flattened
-            .retain(|id, _| state.volumes().get(id).is_some_and(|volume| volume.history.flatten));
+        let is_flattening = |id: &VolumeId| state.volumes().get(id).is_some_and(|volume| volume.history.flatten);
+        self.flattened.retain(|id, _| is_flattening(id));
+        self.failed_passes.retain(|id, _| is_flattening(id));
         for (id, volume) in volumes.iter().map(|id| (id, &state.volumes()[id])) {
             let Some(rank) = self.rank(state, id, volume, planted) else {
                 continue;
@@ -173,6 +176,19 @@ impl Observations {
         if self.flattened_bytes(volume) != bytes {
             self.background_tasks.flattened.insert(volume, (bytes, now));
         }
+    }
+
+    /// Records how many passes of the holder of `volume` over its origin have left only unreadable blocks.
+    pub(crate) fn record_failed_flatten_passes(&mut self, volume: VolumeId, passes: u32) {
+        match passes {
+            0 => self.background_tasks.failed_passes.remove(&volume),
+            _ => self.background_tasks.failed_passes.insert(volume, passes),
+        };
+    }
+
+    /// Returns how many passes of the holder of `volume` over its origin have left only unreadable blocks.
+    pub fn failed_flatten_passes(&self, volume: VolumeId) -> u32 {
+        self.background_tasks.failed_passes.get(&volume).copied().unwrap_or(0)
     }
 
     /// Returns what the flattening of clone `id` is waiting for, as the end of a sentence that begins with "waiting

@@ -190,6 +190,13 @@ impl Coordinator {
         self.groups.values().map(|group| group.flattened_blocks()).sum::<u64>() * BLOCK_BYTES as u64
     }
 
+    /// Returns the number of passes over a clone's origin that have left blocks which the origin can't supply. It is 0
+    /// until all other blocks are copied.
+    pub fn failed_flatten_passes(&self) -> u32 {
+        let unfilled = self.groups.values().filter_map(|group| group.failed_flatten_passes());
+        unfilled.min().unwrap_or(0)
+    }
+
     /// Applies the volume's snapshot and clone state from a response of the metadata service.
     pub(super) fn apply_lineage(&mut self, incarnation: ClusterIncarnation, mut lineage: Lineage) {
         if !self.cx.may_inform() || incarnation < self.cx.views.incarnation {

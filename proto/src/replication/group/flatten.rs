@@ -5,6 +5,11 @@
 //! replica comparison at attach never covers version 1, even if it covers all other versions. Therefore *each* member
 //! lists its own holes and must accept every copy. The walk over the origin restarts whenever a member's content is
 //! unknown.
+//!
+//! The walk skips what the origin can't supply, so that a damaged block does not keep the others from being copied. It
+//! then repeats that part, and the origin ends only after a pass that has skipped nothing.
+
+use std::ops::Range;
 
 use super::{DirtyMap, Group, GroupQuery, Slot, SlotMask};
 use crate::block::{BlockState, Content, Cursor};
@@ -17,6 +22,7 @@ use crate::planted::Planted;
 use crate::replication::api::{Action, Notice};
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::pace::CopyPurpose;
+use crate::replication::limits::FLATTEN_PASS_PAUSE;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -26,16 +32,29 @@ use crate::units::BlockRange;
 #[derive(Default)]
 pub(super) struct Flatten {
     /// Progress of copying a clone's origin snapshot into the clone: the number of blocks, from the start of this
-    /// group's part of the volume, that need no further copying on any replica.
+    /// group's part of the volume, that need no further copying on any replica, except for those in `skipped`.
     done: u64,
     step: Option<Step>,
     /// Time before which no new step of copying the origin into the clone starts, because the last one failed.
     paused: Time,
-    /// The range most recently logged as unreadable in the origin, to avoid logging it twice.
-    unreadable: Option<BlockRange>,
+    /// The part of the walk, in the unit of `done`, in which this pass has skipped blocks.
+    skipped: Option<Range<u64>>,
+    /// The number of blocks that the first pass has skipped, and no later one has copied.
+    skipped_blocks: u64,
+    retry: Option<Retry>,
     /// Set once all blocks of the clone's origin snapshot have been copied into the clone. Holds each device's commit
     /// sequence number at that time; a checkpoint at or after that number includes all the copies.
     filled: Option<Vec<(Slot, CommitSeq)>>,
+}
+
+/// A further pass over the part of the walk in which blocks were skipped.
+struct Retry {
+    /// The position at which this pass ends. Earlier passes have copied everything beyond it.
+    end: u64,
+    /// The position at which the first pass has ended.
+    total: u64,
+    /// The number of passes that have skipped blocks.
+    failed_passes: u32,
 }
 
 /// One step of copying a clone's origin into it (flattening): the members list one range, and the blocks that any of
@@ -76,7 +95,17 @@ impl Group {
     pub(crate) fn flattened_blocks(&self) -> u64 {
         let passed = |step: &Step| u64::from(step.range.count()).saturating_sub(step.holes.blocks());
         let filling = self.flatten.step.as_ref().filter(|step| !step.holes.is_empty());
-        self.flatten.done + filling.map_or(0, passed)
+        let walked = match &self.flatten.retry {
+            Some(retry) => retry.total,
+            None => self.flatten.done + filling.map_or(0, passed),
+        };
+        walked.saturating_sub(self.flatten.skipped_blocks)
+    }
+
+    /// Returns the number of passes over the origin that have left unreadable blocks, or `None` once all are copied.
+    pub(crate) fn failed_flatten_passes(&self) -> Option<u32> {
+        let passes = self.flatten.retry.as_ref().map_or(0, |it| it.failed_passes);
+        self.flatten.filled.is_none().then_some(passes)
     }
 
     /// Returns true if this group of a cloned volume no longer needs the snapshot it was cloned from: all blocks have
@@ -143,7 +172,11 @@ impl Group {
         let chunk = chunks.nth((self.flatten.done / per_chunk) as usize).map(ChunkIndex);
         let block = (self.flatten.done % per_chunk) as u32;
         let rest = chunk.and_then(|chunk| BlockRange::new(chunk, block, BLOCKS_PER_CHUNK - block));
+        let rest = rest.filter(|_| self.flatten.retry.as_ref().is_none_or(|it| self.flatten.done < it.end));
         let Some(range) = rest.and_then(|rest| within_origin(cx, rest)) else {
+            if let Some(skipped) = self.flatten.skipped.take() {
+                return self.retry_skipped(cx, skipped);
+            }
             let commit = |slot| (slot, cx.members[self.member_at(slot)].commit);
             self.flatten.filled = Some(self.in_sync.iter().map(commit).collect());
             return cx.schedule_view_check();
@@ -179,6 +212,39 @@ impl Group {
             GroupQuery::Holes { id },
         );
         self.schedule_health_check(cx);
+    }
+
+    /// Ends a pass that has skipped blocks, and schedules another one over the part `skipped` of the walk.
+    fn retry_skipped(&mut self, cx: &mut Context, skipped: Range<u64>) {
+        let earlier = self.flatten.retry.as_ref();
+        self.flatten.retry = Some(Retry {
+            end: skipped.end,
+            total: earlier.map_or(self.flatten.done, |it| it.total),
+            failed_passes: earlier.map_or(0, |it| it.failed_passes).saturating_add(1),
+        });
+        self.flatten.done = skipped.start;
+        self.flatten.paused = cx.now + FLATTEN_PASS_PAUSE;
+        self.arm_retry(cx);
+    }
+
+    /// Leaves the blocks that one read of `requested` covers to the next pass.
+    fn skip_unreadable(&mut self, cx: &mut Context, requested: BlockRange) {
+        let count = requested.count().min(FRAME_BLOCKS_MAX);
+        let range = BlockRange::new(requested.chunk(), requested.start(), count).expect("a part of the range");
+        let flatten = &mut self.flatten;
+        let step = flatten.step.as_mut().expect("it has asked");
+        step.holes.remove(cx.views.table.oldest(), range);
+        if flatten.retry.is_none() {
+            flatten.skipped_blocks += u64::from(count);
+            if flatten.skipped.is_none() {
+                cx.notice(Notice::OriginUnreadable(range));
+            }
+        }
+        let end = flatten.done + u64::from(step.range.count());
+        let known = flatten.skipped.take().unwrap_or(flatten.done..end);
+        flatten.skipped = Some(known.start..known.end.max(end));
+        flatten.paused = cx.now + cx.limits.retry_pause;
+        self.arm_retry(cx);
     }
 
     fn members_to_fill(&self, cx: &Context) -> SlotMask {
@@ -252,17 +318,20 @@ impl Group {
         };
         let id = step.id;
         let (_, requested) = step.reading.take().expect("it has asked");
-        if blocks.is_none() && self.flatten.unreadable.replace(requested) != Some(requested) {
-            cx.notice(Notice::OriginUnreadable(requested));
-        }
-        let Some(blocks) = blocks.filter(|_| can_send) else {
-            return self.flatten_failed(cx, id);
+        let Some(blocks) = blocks else {
+            return self.skip_unreadable(cx, requested);
         };
+        if !can_send {
+            return self.flatten_failed(cx, id);
+        }
         let range = covered(requested, &blocks);
         let layer = cx.views.table.oldest();
         let table = cx.views.number;
         step.holes.remove(layer, range);
         step.awaited = to;
+        if self.flatten.retry.is_some() {
+            self.flatten.skipped_blocks = self.flatten.skipped_blocks.saturating_sub(range.count().into());
+        }
         let holder = cx.holder;
         let group = self.index;
         let source = CopySource::Repair;

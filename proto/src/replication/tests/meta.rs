@@ -9,6 +9,8 @@ use crate::replication::{
 pub(super) struct Meta {
     pub(super) generation: Generation,
     pub(super) lineage: Lineage,
+    /// A block at which reads of the origin fail.
+    pub(super) damaged_origin_block: Option<u32>,
     pub(super) configs: Vec<GroupConfig>,
     /// Who asks is not answered, and nothing is done.
     pub(super) down: bool,
@@ -33,6 +35,7 @@ impl Meta {
             down: false,
             unheard: None,
             lineage: Lineage::default(),
+            damaged_origin_block: None,
             quorums: Quorums {
                 write_quorum: 2,
                 allow_single_replica: false,

@@ -190,6 +190,25 @@ fn origin_ends_only_when_meta_has_stored_the_commits_of_all_members(limits: Repl
     world.run_until("flat", |world| world.meta.lineage.origin_size.is_none());
 }
 
+#[test]
+fn flatten_copies_the_blocks_after_an_unreadable_one_and_keeps_the_origin_until_that_is_readable() {
+    let mut world = clone_of_a_small_origin(usual(), true);
+    // A written block ends the read that fails.
+    write(&mut world, 2);
+    world.meta.damaged_origin_block = Some(1);
+    world.pace(0, Pace::Unlimited);
+    wait(&mut world, 10_000);
+    assert!(world.devices.iter().all(|device| device.blocks.len() == 19));
+    assert!(world.meta.lineage.origin_size.is_some());
+    let coordinator = &world.holders[0].coordinator;
+    assert!((18 * 4096..20 * 4096).contains(&coordinator.flattened_bytes()));
+    assert!(coordinator.failed_flatten_passes() > 1);
+
+    world.meta.damaged_origin_block = None;
+    world.run_until("flat", |world| world.meta.lineage.origin_size.is_none());
+    assert_eq!(values(&world, Layer(0), 1), [Some(ORIGIN_VALUE); 3]);
+}
+
 fn dead_spans_close_only_when_meta_has_stored_the_commits_of_all_members(limits: ReplicationLimits) {
     let mut world = with_dead_span(limits);
     world.meta.unheard = Some(1);

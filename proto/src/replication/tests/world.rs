@@ -34,7 +34,7 @@ pub(super) struct Link {
 }
 
 pub(super) struct Holder {
-    coordinator: Coordinator,
+    pub(super) coordinator: Coordinator,
     pub(super) links: Vec<Link>,
     in_flight: BTreeMap<OpToken, InFlight>,
     active: bool,

@@ -115,7 +115,7 @@ fn instant_restore_with_takeover_backs_up_incrementally_and_fills_without_a_gues
 }
 
 #[test]
-fn damaged_backup_block_returns_eio_until_user_accepts_zeroes() {
+fn damaged_backup_block_returns_eio_until_user_accepts_zeroes_and_the_rest_is_filled() {
     let (mut dev, mut model) = backed_up("");
     let dev = &mut dev;
     let pack = &objects(dev, "0.pack")[0];
@@ -136,6 +136,10 @@ fn damaged_backup_block_returns_eio_until_user_accepts_zeroes() {
         "backup restore vm@latest other --now --store local",
         "--skip-damaged",
     );
+
+    says(dev, 9, "volume flatten copy", "--now --resume --skip-damaged");
+    let origin = json(dev, &["volume", "show", "copy"])["origin"].take();
+    assert!(origin["filled_bytes"].as_u64().unwrap() >= 23 * MIB as u64, "{origin}");
 
     says(dev, 6, &format!("{RESUME} --skip-damaged"), "--yes");
     ends(dev, 0, &format!("{RESUME} --skip-damaged --yes"));

@@ -134,6 +134,7 @@ impl World {
             }),
             false => OriginBlocks::Zeroes(range.count()),
         });
+        let blocks = blocks.filter(|_| self.meta.damaged_origin_block != Some(range.start()));
         self.holders[h]
             .coordinator
             .handle(self.now, Event::Origin { read, blocks });

@@ -275,6 +275,11 @@ fn skip_series_error(
             format!("backups of `{volume}` are missing: {}", error.what),
         );
     }
+    // The store has just been opened, so it may protect only these objects, by a policy or a legal hold.
+    if error.kind == ErrorKind::Denied {
+        append_note(report, format_args!("skipped backup series {id}: {error}"));
+        return Ok(Err(error));
+    }
     if !error.concerns_one_series() {
         return Err(error);
     }
@@ -343,4 +348,28 @@ pub(crate) async fn catalog_of(store: &Store, series: Series) -> Result<Catalog>
         )
     };
     store.catalog(series).await?.ok_or_else(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{ClusterId, VolumeId};
+
+    use super::*;
+
+    #[test]
+    fn job_continues_after_a_series_that_is_damaged_or_denied_but_not_after_an_outage() {
+        let id = SeriesId {
+            cluster: ClusterId([1; 16]),
+            volume: VolumeId(1),
+        };
+        let outcome = |kind| {
+            let mut report = FinishJobRequest::default();
+            let verdict = skip_series_error(id, "db", Error::new(kind, "reason"), &mut report);
+            let has_note = report.result.is_some_and(|it| it.note().contains("reason"));
+            (verdict.ok().map(|it| it.is_err()), report.damage.len(), has_note)
+        };
+        assert_eq!(outcome(ErrorKind::Damaged), (Some(true), 1, false));
+        assert_eq!(outcome(ErrorKind::Denied), (Some(true), 0, true));
+        assert_eq!(outcome(ErrorKind::Unreachable), (None, 0, false));
+    }
 }

@@ -4,7 +4,9 @@
 //! have no encryption keys, and a clone can't be smaller than its origin. So encrypted and smaller copies pass their
 //! data through this process.
 
-use cairn_api::admin;
+use std::collections::BTreeMap;
+
+use cairn_api::{Code, admin};
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::transfer::{self, Session};
@@ -90,10 +92,11 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
     let inherited = source.profile.as_deref().filter(|_| args.failure_domain.is_none());
     let request = crate::volumes::with_profile(request, args.profile.as_deref().or(inherited));
     let is_smaller = request.size_bytes < size.0;
-    let settings = match args.with_settings {
+    let mut settings = match args.with_settings {
         true => admin::VolumeSettings::of(&source),
         false => admin::VolumeSettings::default(),
     };
+    remove_mirror_labels(ops, &source, &args.target, &mut settings.labels).await?;
     let earlier = look_up_optional(meta, "copy", &args.target).await?;
     let (volume, copied_bytes) = if source.key.is_none() && request.kek.is_none() && !is_smaller {
         let clone = clone_source(ops, args, snapshot, request, earlier).await?;
@@ -119,6 +122,35 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<CopyResult, Failure> {
         copied_bytes,
         is_smaller,
     })
+}
+
+/// Removes those of the `labels` of `source` by which a mirror would add its copy `target`, and says so.
+async fn remove_mirror_labels(
+    ops: &Ops,
+    source: &admin::Volume,
+    target: &str,
+    labels: &mut BTreeMap<String, String>,
+) -> Result<(), Failure> {
+    if labels.is_empty() {
+        return Ok(());
+    }
+    let mirrors = match ops.meta.all_mirrors().await {
+        Err(error) if error.code == Code::Denied && source.mirror.is_none() => return Ok(()),
+        listed => listed.map_err(|error| failed(&ops.meta, "list the mirrors".to_string(), &error))?,
+    };
+    for mirror in mirrors.mirrors.iter().filter(|it| it.tenant() == source.tenant()) {
+        if let Some((key, value)) = mirror.settings.as_ref().and_then(|it| it.label().split_once('='))
+            && labels.get(key).is_some_and(|own| own == value)
+        {
+            labels.remove(key);
+            ops.notify(format!(
+                "`{target}` does not get the label {key}={value}, by which it would join mirror `{}`. To mirror it, \
+                 run `cairn volume set {target} --label {key}={value}`",
+                mirror.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Gives the new volume `copy` the `settings` of its source, and warns of each that the cluster refuses.

@@ -136,7 +136,7 @@ pub(crate) struct DeleteSnapshots {
     /// Snapshots or bookmarks to delete
     #[arg(required_unless_present = "all", value_name = "VOLUME@NAME")]
     pub(crate) snapshots: Vec<SnapshotName>,
-    /// Delete all snapshots and bookmarks of this volume
+    /// Delete all snapshots and bookmarks of this volume, except for the points of its mirror
     #[arg(long, value_name = "VOLUME", conflicts_with = "snapshots")]
     pub(crate) all: Option<String>,
     /// Do not prompt for confirmation; required when not run from a terminal
@@ -378,11 +378,18 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
         None => Vec::new(),
     };
     snapshots.retain(|snapshot| !snapshot.hidden);
+    let points = Vec::from_iter(snapshots.extract_if(.., |snapshot| snapshot.mirror_point));
+    if !points.is_empty() {
+        let points = names(&points);
+        output::print_stderr(format!(
+            "keeping {points}: the volume's mirror deletes its points by itself"
+        ));
+    }
     for name in &args.snapshots {
         snapshots.push(find(meta, name).await?);
     }
     if snapshots.is_empty() {
-        return show(global, &[], table(&[]));
+        return show(global, &[], "no snapshots to delete\n".to_string());
     }
     let request = admin::DeleteSnapshotsRequest {
         snapshots: snapshots.iter().map(by_id).collect(),

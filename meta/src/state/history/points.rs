@@ -23,8 +23,8 @@ impl Snapshot {
             return Ok(());
         }
         let message = format!(
-            "snapshot `{volume}@{}` can't be {action}, because its mirror needs it until a newer point is complete: \
-             see `cairn mirror list`",
+            "snapshot `{volume}@{}` can't be {action}, because it is a point of a mirror. The mirror replaces it in \
+             each round, and deletes it when the volume leaves: see `cairn mirror list`",
             self.name
         );
         Err(Refusal::new(Code::SnapshotInUse, message))

@@ -257,6 +257,9 @@ pub const MIRRORS_MAX: usize = 1024;
 pub const MIRROR_PAGE_MAX: usize = 32;
 /// Maximum number of members of a follower, retired ones included.
 pub const MIRROR_MEMBERS_MAX: usize = 2 * cairn_api::limits::MIRROR_VOLUMES_MAX;
+
+/// Maximum length of the reason why a point of a mirror lacks a volume, as the two sides exchange it.
+pub const SKIP_REASON_BYTES_MAX: usize = 512;
 /// The allowed intervals between the rounds of a mirror.
 pub const MIRROR_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=7 * 86_400_000;
 /// Default interval between the rounds of a mirror.

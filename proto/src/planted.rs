@@ -557,6 +557,10 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     MirrorNamesKept = ("mirror-names-kept", "mirror"),
     /// Planted bug: a follower deletes its previous point at the commit (rule MR17).
     MirrorNoFallback = ("mirror-no-fallback", "mirror"),
+    /// Planted bug: a member that can't be copied fails the round for all members (rule MR18).
+    MirrorNoSkip = ("mirror-no-skip", "mirror"),
+    /// Planted bug: a follower does not record which members its last point lacks (rule MR19).
+    MirrorSkipUnmarked = ("mirror-skip-unmarked", "mirror"),
     /// Planted bug: a metadata server does not compare its log and vote with their high-water mark (rule RL1).
     LogMarkIgnored = ("log-mark-ignored", "raft"),
     /// Planted bug: the high-water mark still covers log entries while a new leader replaces them (rule RL2).

@@ -4,16 +4,20 @@ use std::collections::BTreeMap;
 
 use cairn_api::internal::step_mirror_request::Step;
 use cairn_api::internal::{
-    MakeOfferRequest, PeerMirror, PeerOffer, PeerVolume, ReleasePointsRequest, StepMirrorRequest,
+    MakeOfferRequest, PeerMirror, PeerOffer, PeerSkippedVolume, PeerVolume, ReleasePointsRequest, StepMirrorRequest,
 };
+use cairn_api::limits::MIRROR_VOLUMES_MAX;
 use cairn_api::{Code, admin};
 use cairn_proto::ids::ClientId;
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
-use crate::convert::{invalid, request_id};
+use crate::convert::{invalid, request_id, single_line};
+use crate::limits::SKIP_REASON_BYTES_MAX;
 use crate::state::command::Command;
 use crate::state::mirrors::{
     BeginPoint, ClaimMirror, CloseTicket, CommitPoint, FinishSwitchover, MakeOffer, MirrorRef, MirrorSource,
-    PreparePoint, ReleasePoints, RoundRef, SaveCursor, SourceVolume, TakeOffer, peer_invalid,
+    PreparePoint, ReleasePoints, RoundRef, SaveCursor, SkipMember, SkippedVolume, SkippedVolumes, SourceVolume,
+    TakeOffer, peer_invalid,
 };
 use crate::state::{Refusal, State};
 
@@ -33,6 +37,21 @@ fn source_volumes(volumes: &[PeerVolume]) -> Result<BTreeMap<u64, SourceVolume>,
         Ok((it.key, volume))
     };
     volumes.iter().map(source).collect()
+}
+
+fn skipped_volume(volume: &PeerSkippedVolume) -> SkippedVolume {
+    let reason = volume.reason.clone().unwrap_or_default();
+    SkippedVolume {
+        name: single_line(&volume.name, VOLUME_NAME_BYTES_MAX),
+        reason: Refusal::new(reason.known_code(), single_line(&reason.message, SKIP_REASON_BYTES_MAX)).into(),
+    }
+}
+
+fn skipped_volumes(volumes: &[PeerSkippedVolume]) -> Result<SkippedVolumes, Refusal> {
+    if volumes.len() > MIRROR_VOLUMES_MAX {
+        return Err(peer_invalid("list of skipped volumes"));
+    }
+    Ok(volumes.iter().map(|it| (it.key, skipped_volume(it))).collect())
 }
 
 impl MirrorSource {
@@ -84,6 +103,7 @@ impl State {
                     point: point.id,
                     age_ms: point.age_ms,
                     volumes: source_volumes(&point.volumes)?,
+                    skipped: skipped_volumes(&point.skipped)?,
                     unresponsive: Vec::new(),
                 }),
                 Step::SaveCursor(point) => {
@@ -95,14 +115,28 @@ impl State {
                     }
                     .into()
                 }
+                Step::SkipMember(request) => {
+                    let volume = request.volume.unwrap_or_default();
+                    Command::from(SkipMember {
+                        round,
+                        point: request.point,
+                        key: volume.key,
+                        volume: skipped_volume(&volume),
+                    })
+                }
                 Step::CommitPoint(point) => CommitPoint { round, point }.into(),
                 Step::Promote(PeerOffer { ticket, point }) => FinishSwitchover { round, ticket, point }.into(),
                 Step::CloseTicket(ticket) => CloseTicket { round, ticket }.into(),
                 Step::TakePoint(_) => PreparePoint { mirror }.into(),
-                Step::ReleasePoints(ReleasePointsRequest { points, committed }) => ReleasePoints {
+                Step::ReleasePoints(ReleasePointsRequest {
+                    points,
+                    committed,
+                    skipped,
+                }) => ReleasePoints {
                     mirror,
                     points,
                     committed,
+                    skipped: skipped_volumes(&skipped)?,
                 }
                 .into(),
                 Step::MakeOffer(MakeOfferRequest { ticket, epoch }) => MakeOffer { mirror, ticket, epoch }.into(),

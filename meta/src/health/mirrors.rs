@@ -7,7 +7,7 @@ use cairn_api::{ProblemCode, admin};
 
 use crate::leader::ClusterView;
 use crate::limits::{MIRROR_FAILURES_REPORTED, MIRROR_TICKET_MS};
-use crate::queries::mirrors::{failure_of, takes_guests};
+use crate::queries::mirrors::{failure_of, skipped_volumes, takes_guests};
 use crate::state::access::{Access, Rpc};
 use crate::state::mirrors::{Mirror, MirrorRole};
 
@@ -21,7 +21,11 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> 
         .filter(|_| !cluster.state.is_recovering());
     let visible = mirrors.filter(|it| access.permits(Rpc::ListMirrors, &it.tenant, false));
     let problems = visible.flat_map(|mirror| {
-        let found = [roles(cluster, mirror), failing(cluster, mirror), late(mirror, now_ms)];
+        let found = [
+            roles(cluster, mirror),
+            failing(cluster, mirror).or_else(|| incomplete(cluster, mirror)),
+            late(mirror, now_ms),
+        ];
         found.into_iter().flatten().map(|problem| problem.about(&mirror.name))
     });
     problems.collect()
@@ -70,6 +74,21 @@ fn failing(cluster: &ClusterView<'_>, mirror: &Mirror) -> Option<Problem> {
         mirror.name, failure.message, failure.code
     );
     Some(Problem::new(ProblemCode::MirrorFailing, message))
+}
+
+fn incomplete(cluster: &ClusterView<'_>, mirror: &Mirror) -> Option<Problem> {
+    let skipped = skipped_volumes(cluster.state, mirror);
+    let more = match skipped.len() {
+        0 => return None,
+        1 => String::new(),
+        count => format!("{count} volumes, for example "),
+    };
+    let message = format!(
+        "mirror `{}` is incomplete, because its rounds skip {more}{}",
+        mirror.name,
+        skipped[0].describe()
+    );
+    Some(Problem::new(ProblemCode::MirrorFailing, message).with_extent(skipped.len() as u64))
 }
 
 fn late(mirror: &Mirror, now_ms: u64) -> Option<Problem> {

@@ -12,7 +12,7 @@ use crate::leader::ClusterView;
 use crate::limits::{MIRROR_PAGE_MAX, MIRROR_PROBE_MS};
 use crate::state::access::{Access, Rpc};
 use crate::state::history::SnapshotKind;
-use crate::state::mirrors::{Mirror, MirrorRole, MirrorSettings, SPLIT_PREFIX, mirror_not_found};
+use crate::state::mirrors::{Mirror, MirrorRole, MirrorSettings, Point, SPLIT_PREFIX, mirror_not_found};
 use crate::state::{Refusal, State};
 
 /// Describes the mirror `name`.
@@ -147,6 +147,33 @@ fn to_mirror(cluster: &ClusterView<'_>, mirror: &Mirror) -> admin::Mirror {
         takes_guests: takes_guests(cluster.state, mirror),
         epoch: mirror.epoch,
         created_unix_ms: mirror.created_ms,
+        skipped: skipped_volumes(cluster.state, mirror),
+        complete_point: older_complete_point(mirror).map(|it| to_point(cluster, (it.id, it.taken_ms))),
+    }
+}
+
+/// Describes the volumes that the last point of `mirror` lacks at the follower, sorted by name.
+pub fn skipped_volumes(state: &State, mirror: &Mirror) -> Vec<admin::SkippedVolume> {
+    let mut all = Vec::from_iter(mirror.skipped.iter().map(|(key, it)| {
+        let member = mirror.members.get(key).map(|id| &state.volumes()[id]);
+        admin::SkippedVolume {
+            name: member.map_or(&it.name, |volume| &volume.name).clone(),
+            reason: Some(JobFailure {
+                code: it.reason.code.clone(),
+                message: it.reason.message.clone(),
+            }),
+            copy_unix_ms: member.and_then(|volume| Some(volume.last_point()?.taken_ms)),
+        }
+    }));
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all
+}
+
+/// Returns the point that a follower keeps because its last one lacks a volume (rule MR20).
+fn older_complete_point(mirror: &Mirror) -> Option<&Point> {
+    match &mirror.points[..] {
+        [kept, _] if mirror.role == MirrorRole::Follower && !mirror.skipped.is_empty() => Some(kept),
+        _ => None,
     }
 }
 
@@ -165,11 +192,15 @@ fn to_member(state: &State, mirror: &Mirror, key: u64, id: VolumeId) -> MirrorVo
         .snapshots
         .values()
         .rfind(|it| it.kind == SnapshotKind::Live && it.name.starts_with(SPLIT_PREFIX));
+    let skipped = mirror.skipped.contains_key(&key);
+    let complete = older_complete_point(mirror).and_then(|it| volume.snapshot(*it.layers.get(&key)?).ok());
     MirrorVolume {
         volume_id: id.0,
         name: volume.name.clone(),
         size_bytes: volume.size_bytes,
-        retired: volume.is_retired(),
+        retired: volume.is_retired() && !skipped,
+        skipped,
+        complete_snapshot: complete.map(|it| it.name.clone()),
         snapshot: layer
             .and_then(|layer| volume.snapshot(layer).ok())
             .map(|it| it.name.clone()),

@@ -44,7 +44,7 @@ use crate::state::identity::IdentitySource;
 pub use crate::state::mirrors::{
     AdoptInterval, BeginPoint, BookmarkPoints, ClaimMirror, CloseTicket, CommitPoint, CreateMirror, DeleteMirror,
     DemoteMirror, FenceMirror, FinishSwitchover, MakeOffer, PreparePoint, PromoteMirror, ReleasePoints,
-    RemoveMirrorVolumes, SaveCursor, SyncMirror, TakeOffer, TestMirror, UpdateMirror,
+    RemoveMirrorVolumes, SaveCursor, SkipMember, SyncMirror, TakeOffer, TestMirror, UpdateMirror,
 };
 use crate::state::model::{FailureDomain, MovePurpose, VolumeKey};
 pub use crate::state::monitoring::audit_events::{NoteBackup, NoteRead};
@@ -869,6 +869,8 @@ commands! {
         BookmarkPoints = 739,
         /// Gives a follower the interval of its primary.
         AdoptInterval = 740,
+        /// Leaves a member out of the point that a round copies.
+        SkipMember = 748,
     }
     /// A command about the recovery from lost metadata or lost writes.
     Recovery(RecoveryCommand) {

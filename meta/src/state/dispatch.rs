@@ -212,6 +212,7 @@ impl State {
             MirrorCommand::ClaimMirror(command) => self.claim_mirror(time_ms, by, command),
             MirrorCommand::BeginPoint(command) => self.begin_point(time_ms, command),
             MirrorCommand::SaveCursor(command) => self.save_cursor(time_ms, command),
+            MirrorCommand::SkipMember(command) => self.skip_member(time_ms, command),
             MirrorCommand::CommitPoint(command) => self.commit_point(time_ms, command),
             MirrorCommand::PreparePoint(command) => self.prepare_point(time_ms, command),
             MirrorCommand::ReleasePoints(command) => self.release_points(time_ms, command),

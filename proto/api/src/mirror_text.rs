@@ -1,6 +1,6 @@
 //! Display text of mirrors, which the command line and the console share.
 
-use crate::admin::{Mirror, MirrorRole, MirrorVolume, Severity, Switchover};
+use crate::admin::{Mirror, MirrorRole, MirrorVolume, Severity, SkippedVolume, Switchover};
 
 /// A short description of the state of a mirror or a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +45,7 @@ impl Mirror {
             (.., Switchover::Offered) => ("handing over", Some(Notice)),
             (Follower, Follower, Switchover::Unspecified) => ("no primary", Some(Warning)),
             _ if self.failure.is_some() => ("failing", Some(Warning)),
+            _ if !self.skipped.is_empty() => ("incomplete", Some(Warning)),
             (Primary, ..) if self.last_point.is_none() => ("waiting for the follower", Some(Notice)),
             _ if self.last_point.is_none() => ("first copy", Some(Notice)),
             _ if self.lag_ms / 2 > self.every_ms() => ("late", Some(Warning)),
@@ -60,10 +61,19 @@ impl MirrorVolume {
     /// Returns whether the follower has the volume, and still updates it.
     pub fn condition(&self) -> MirrorCondition {
         let (text, severity) = match &self.snapshot {
+            _ if self.skipped => ("skipped", Some(Severity::Warning)),
             _ if self.retired => ("retired", Some(Severity::Notice)),
             None => ("not copied yet", Some(Severity::Notice)),
             Some(_) => ("mirrored", None),
         };
         MirrorCondition { text, severity }
+    }
+}
+
+impl SkippedVolume {
+    /// Returns the volume's name, and the reason why the last point lacks it.
+    pub fn describe(&self) -> String {
+        let reason = self.reason.clone().unwrap_or_default();
+        format!("`{}`: {} ({})", self.name, reason.message, reason.code)
     }
 }

@@ -23,6 +23,8 @@ pub(super) struct Checker {
     /// write lost in a switchover) then no longer applies.
     pub(super) is_forced: bool,
     pub(super) has_damage: bool,
+    /// Whether the member that all points have may be unreadable, so that a round may have nothing to copy.
+    pub(super) is_permanent_member_damaged: bool,
     is_hostile: bool,
     has_common_point: bool,
     /// The number of points that had been taken when the metadata was recovered. They do not count as common points:
@@ -102,6 +104,7 @@ impl Checker {
         if !self.is_hostile {
             self.check_primaries(clusters, side)?;
             self.check_common_point(clusters)?;
+            self.check_gaps_are_marked(clusters, side)?;
         }
         self.sites[side].mirror = cluster.mirror().cloned();
         Ok(())
@@ -191,6 +194,22 @@ impl Checker {
         require(!is_promoted || previous == self.latest, "a switchover has lost writes")
     }
 
+    /// Checks that a follower's last point has each member that the primary had then and still has, or is marked as
+    /// lacking it (rule MR19).
+    fn check_gaps_are_marked(&self, clusters: &[Cluster; 2], side: Side) -> Verdict {
+        if let Some((own, peer)) = clusters[side].mirror().zip(clusters[1 - side].mirror())
+            && (own.role, peer.role) == (MirrorRole::Follower, MirrorRole::Primary)
+            && let Some(last) = own.points.last().filter(|_| !self.is_forced)
+            && let Some(position) = self.position(last.id)
+        {
+            let keys = self.points[position].1.keys();
+            let mut missing = keys.filter(|key| peer.members.contains_key(key) && !last.layers.contains_key(key));
+            let is_marked = missing.all(|key| own.skipped.contains_key(key));
+            return require(is_marked, "a point lacks a member, and is not marked");
+        }
+        Ok(())
+    }
+
     /// Checks that the two sides keep a common point (rule MR3).
     fn check_common_point(&mut self, clusters: &[Cluster; 2]) -> Verdict {
         let had_common_point = std::mem::take(&mut self.has_common_point);
@@ -227,7 +246,8 @@ impl SiteHistory {
             .collect()
     }
 
-    /// Invariants 1 and 3: a promotion or a drill starts from one point, and afterwards only guests change a volume.
+    /// Invariants 1 and 3: a promotion or a drill starts from one point, except for the members that it is marked as
+    /// lacking. Afterwards only guests change a volume.
     fn check_writable(&mut self, cluster: &Cluster) -> Verdict {
         let mut points = BTreeSet::new();
         for (id, volume) in cluster
@@ -247,7 +267,10 @@ impl SiteHistory {
             };
             if let Some(start) = start {
                 require(start.image == image, "guests get a state that the primary never had")?;
-                points.extend((volume.mirror.is_some() || volume.history.origin.is_some()).then_some(start.point));
+                let before = self.mirror.as_ref().zip(volume.mirror.as_ref());
+                let was_skipped = before.is_some_and(|(mirror, member)| mirror.skipped.contains_key(&member.key));
+                let is_of_point = (volume.mirror.is_some() && !was_skipped) || volume.history.origin.is_some();
+                points.extend(is_of_point.then_some(start.point));
             }
             self.unreplicated.retain(|(own, it)| own != id || it.image != image);
             self.expected.insert(*id, image);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cairn_api::internal::peer_request::Operation;
 use cairn_api::internal::{
     DescribeMirrorRequest, ListBlocksRequest, MakeOfferRequest, PeerMirror, PeerOffer, PeerPoint, PeerRequest,
-    PeerResponse, PeerVolume, ReadBlocksRequest, ReleasePointsRequest, TakePointRequest,
+    PeerResponse, PeerSkippedVolume, PeerVolume, ReadBlocksRequest, ReleasePointsRequest, TakePointRequest,
 };
 use cairn_api::{Code, admin};
 use cairn_meta::state::Refusal;
@@ -123,6 +123,10 @@ impl World {
             2 => Operation::ReleasePoints(ReleasePointsRequest {
                 points: vec![point],
                 committed: other_point,
+                skipped: vec![PeerSkippedVolume {
+                    key: member,
+                    ..PeerSkippedVolume::default()
+                }],
             }),
             3 => Operation::MakeOffer(MakeOfferRequest {
                 ticket,
@@ -194,6 +198,11 @@ impl World {
             0 => point.id = self.guess(target.points.iter().map(|it| it.id)),
             1 => point.age_ms = self.guess([]),
             2 | 3 => point.volumes[at].size_bytes = self.guess([SECTOR, BLOCK, 9 * BLOCK, SIZE_LIMIT_BYTES]),
+            4 if at == 0 => point.skipped.push(PeerSkippedVolume {
+                key: point.volumes.remove(at).key,
+                name,
+                reason: None,
+            }),
             4 => drop(point.volumes.remove(at)),
             5 => {
                 point.volumes[at] = PeerVolume {

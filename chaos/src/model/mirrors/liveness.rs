@@ -2,7 +2,9 @@
 
 use std::cell::RefCell;
 use std::pin::pin;
+use std::task::Poll;
 
+use cairn_api::Code;
 use cairn_backup::testing::step;
 use cairn_meta::state::Refusal;
 use cairn_meta::state::mirrors::MirrorRole;
@@ -19,13 +21,16 @@ pub(super) fn undisturbed_round(world: &RefCell<World>, side: Side) -> Verdict {
     let fault_permille = std::mem::take(&mut world.borrow_mut().fault_permille);
     let blocks_max = world.borrow().changed_blocks(side).unwrap_or(u64::MAX);
     world.borrow_mut().transferred_blocks = 0;
+    let must_skip = world.borrow().can_skip_members(side);
     let mut round = pin!(mover::round(world, side));
     for _ in 0..POLLS_MAX {
-        let has_ended = step(round.as_mut()).is_ready();
+        let polled = step(round.as_mut());
         let mut world = world.borrow_mut();
         world.check()?;
-        if has_ended {
+        if let Poll::Ready(result) = polled {
             world.fault_permille = fault_permille;
+            let is_stopped = result.is_err_and(|it| matches!(it.code, Code::PointDamaged | Code::NameTaken));
+            require(!is_stopped || !must_skip, "one member stops the others")?;
             return require(
                 world.transferred_blocks <= blocks_max,
                 "a round transfers blocks that have not changed",
@@ -118,6 +123,12 @@ fn establish_primary(world: &RefCell<World>) -> Result<Side, &'static str> {
 impl World {
     pub(super) fn primary(&self) -> Option<Side> {
         self.clusters.iter().position(|it| it.has_role(MirrorRole::Primary))
+    }
+
+    /// Returns whether a round on `side` can copy one member, and may leave out the others (rule MR18).
+    fn can_skip_members(&self, side: Side) -> bool {
+        let is_ordinary = self.clusters[side].mirror().is_some_and(|it| it.ticket.is_none());
+        is_ordinary && !self.has_hostile_peer() && !self.checker.is_permanent_member_damaged
     }
 
     /// Forces a promotion of `side` if it has a point. That must succeed, whatever a hostile peer has sent.

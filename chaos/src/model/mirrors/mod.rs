@@ -1,4 +1,4 @@
-//! Model of a mirror between two clusters (rules MR1 to MR17 in `client/backup/mirror/DESIGN.md`).
+//! Model of a mirror between two clusters (rules MR1 to MR20 in `client/backup/mirror/DESIGN.md`).
 //!
 //! The model runs production's rounds, responders and metadata states. Read `walk` (the schedule), `checker` (the
 //! invariants) and `liveness` first. `users` and `operator` have the actions of people, `mover` connects a round to the
@@ -55,6 +55,8 @@ pub const BUGS: &[(Planted, &str, &str)] = &[
     bug(Planted::MirrorRetiredDropped, "a retired member loses its last point"),
     bug(Planted::MirrorNamesKept, "a name stays with a replaced member"),
     bug(Planted::MirrorNoFallback, "a commit deletes the previous point"),
+    bug(Planted::MirrorNoSkip, "one member that can't be copied stops all"),
+    bug(Planted::MirrorSkipUnmarked, "a point lacks a member, and is not marked"),
 ];
 
 const fn bug(planted: Planted, effect: &'static str) -> (Planted, &'static str, &'static str) {

@@ -192,6 +192,7 @@ impl World {
             mirror,
             request,
             volumes: vec![id],
+            is_peer_empty: false,
         })
     }
 

@@ -11,7 +11,7 @@ use super::checker::preserves;
 use super::cluster::GUEST;
 use super::replicas::{Image, SECTOR, SECTORS_PER_BLOCK};
 use super::require;
-use super::world::{Side, World};
+use super::world::{PERMANENT_MEMBER, Side, World};
 
 impl World {
     /// Changes the expected contents of a volume after the cluster has accepted a user's request.
@@ -153,6 +153,7 @@ impl World {
         let (volume, replicas) = self.clusters[side].devices(id);
         replicas.damage(volume, block);
         self.checker.has_damage = true;
+        self.checker.is_permanent_member_damaged |= self.clusters[side].volume(id).name == PERMANENT_MEMBER;
         Ok(())
     }
 }

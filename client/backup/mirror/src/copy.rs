@@ -1,4 +1,4 @@
-//! Makes the volumes of a follower equal to a point of the peer (rules MR1, MR2, MR4 and MR14).
+//! Makes the volumes of a follower equal to a point of the peer (rules MR1, MR2, MR4, MR14 and MR18).
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_api::internal::step_mirror_request::Step;
 use cairn_api::internal::{
-    IncomingPoint, ListBlocksRequest, MemberState, MirrorState, PeerMirror, PeerPoint, PeerVolume, PointSnapshot,
-    RoundCursor,
+    IncomingPoint, ListBlocksRequest, MemberState, MirrorState, PeerMirror, PeerPoint, PeerSkippedVolume, PeerVolume,
+    PointSnapshot, RoundCursor, SkipMemberRequest,
 };
 use cairn_backup::Phase;
 use cairn_proto::planted::Planted;
@@ -66,11 +66,36 @@ impl<'a> PointCopy<'a> {
         let incoming = self.state.incoming.filter(|it| it.id == self.point.id);
         let cursor = incoming.ok_or_else(mirror_changed)?.cursor.unwrap_or_default();
         self.report(cursor);
-        for volume in self.point.volumes.iter().filter(|it| it.key >= cursor.member) {
+        let is_due = |it: &&PeerVolume| it.key >= cursor.member && self.state.incoming_members.contains(&it.key);
+        for volume in self.point.volumes.iter().filter(is_due) {
             let from = if volume.key == cursor.member { cursor.block } else { 0 };
-            self.copy_member(volume, from).await?;
+            if let Err(error) = self.copy_member(volume, from).await {
+                self.skip_member(volume, error).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Leaves `volume` out of the point if `error` concerns only that member (MR18). Otherwise returns the error.
+    async fn skip_member(&self, volume: &PeerVolume, error: Error) -> Result<()> {
+        if !matches!(error.code, Code::PointDamaged | Code::KeyUnavailable) || self.round.has_bug(Planted::MirrorNoSkip)
+        {
+            return Err(error);
+        }
+        self.round.site.close().await;
+        let request = SkipMemberRequest {
+            point: self.point.id,
+            volume: Some(PeerSkippedVolume {
+                key: volume.key,
+                name: volume.name.clone(),
+                reason: Some(error.clone().into()),
+            }),
+        };
+        let state = self.round.step(Step::SkipMember(request)).await?;
+        match state.incoming_members.contains(&volume.key) {
+            true => Err(error),
+            false => Ok(()),
+        }
     }
 
     async fn copy_member(&self, volume: &PeerVolume, mut from: u64) -> Result<()> {

@@ -7,8 +7,8 @@ use cairn_proto::planted::Planted;
 
 /// Maximum number of blocks in one read request.
 pub(crate) const BATCH_BLOCKS_MAX: u64 = 256;
-/// Maximum size in bytes of an encoded request.
-pub const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// Maximum size in bytes of an encoded request: a release with the reasons of all skipped volumes.
+pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum size in bytes of an encoded response: a batch that does not compress, with its overhead.
 pub const RESPONSE_BYTES_MAX: usize = BATCH_BLOCKS_MAX as usize * BLOCK_BYTES + (64 << 10);
 /// Maximum number of runs in each set of blocks of a list.

@@ -2,8 +2,8 @@
 
 use cairn_api::internal::peer_request::Operation;
 use cairn_api::internal::{
-    DescribeMirrorRequest, ListBlocksRequest, MakeOfferRequest, PeerMirror, PeerOffer, PeerPoint, PeerRequest,
-    PeerResponse, PeerVolume, ReadBlocksRequest, ReleasePointsRequest, TakePointRequest,
+    DescribeMirrorRequest, ListBlocksRequest, MakeOfferRequest, MirrorState, PeerMirror, PeerOffer, PeerPoint,
+    PeerRequest, PeerResponse, PeerVolume, ReadBlocksRequest, ReleasePointsRequest, TakePointRequest,
 };
 use cairn_api::limits::{JOB_TEXT_BYTES_MAX, MIRROR_POINTS_MAX, MIRROR_VOLUMES_MAX};
 use cairn_api::{Code, FreeText, admin};
@@ -14,6 +14,7 @@ use crate::batch::Batch;
 use crate::block_set::BlockSet;
 use crate::error::ensure;
 use crate::limits::RESPONSE_BYTES_MAX;
+use crate::round::local_points;
 use crate::{Error, Link, Result};
 
 /// The other side of one mirror.
@@ -67,10 +68,14 @@ impl Peer<'_> {
         Ok((description_in(response)?, point))
     }
 
-    pub(crate) async fn release(&self, points: Vec<u64>, committed: u64) -> Result<()> {
-        self.call(Operation::ReleasePoints(ReleasePointsRequest { points, committed }))
-            .await
-            .map(drop)
+    /// Releases `points`. With the `local` state, also tells the peer of the last point and of what it lacks (MR19).
+    pub(crate) async fn release(&self, points: Vec<u64>, local: Option<&MirrorState>) -> Result<()> {
+        let request = ReleasePointsRequest {
+            points,
+            committed: local.and_then(|it| local_points(it).next_back()).unwrap_or(0),
+            skipped: local.map(|it| it.skipped.clone()).unwrap_or_default(),
+        };
+        self.call(Operation::ReleasePoints(request)).await.map(drop)
     }
 
     pub(crate) async fn make_offer(&self, ticket: u64, epoch: u64) -> Result<PeerMirror> {
@@ -160,6 +165,10 @@ pub(crate) fn readable_point(mirror: &PeerMirror, id: u64) -> Option<&PeerPoint>
 fn description_in(response: PeerResponse) -> Result<PeerMirror> {
     let mirror = response.mirror.ok_or_else(|| Error::invalid("description"))?;
     ensure(mirror.points.len() <= MIRROR_POINTS_MAX, "number of points")?;
+    ensure(
+        mirror.points.iter().all(|it| it.skipped.len() <= MIRROR_VOLUMES_MAX),
+        "number of skipped volumes",
+    )?;
     check_volumes(&mirror.volumes)?;
     mirror
         .points

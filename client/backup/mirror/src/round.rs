@@ -71,7 +71,7 @@ impl<'a> Round<'a> {
         self.release_garbage(&state, &described).await?;
         match (state.ticket, foreign_offer) {
             (Some(ticket), _) => self.switch_over(&state, described, ticket).await,
-            (None, Some(offer)) => self.transfer(&described, offer.point).await,
+            (None, Some(offer)) => self.transfer(&described, offer.point).await.map(drop),
             (None, None) => self.follow(&state, &described).await,
         }
     }
@@ -84,9 +84,7 @@ impl<'a> Round<'a> {
         if garbage.is_empty() || described.role() != MirrorRole::Primary {
             return Ok(());
         }
-        self.peer
-            .release(garbage, local_points(state).next_back().unwrap_or(0))
-            .await
+        self.peer.release(garbage, Some(state)).await
     }
 
     async fn follow(&self, state: &MirrorState, described: &PeerMirror) -> Result<()> {
@@ -98,18 +96,20 @@ impl<'a> Round<'a> {
             None => self.peer.take_point().await?,
         };
         // Not those of `source`: a point that is newer than the claim may belong to a later round.
-        let older = points_except(described, &[point]);
+        let mut older = points_except(described, &[point]);
         if self.has_bug(Planted::MirrorEarlyRelease) {
-            self.peer.release(older.clone(), 0).await?;
+            self.peer.release(older.clone(), None).await?;
         }
         match self.transfer(&source, point).await {
-            Ok(()) => {
+            Ok(committed) => {
+                // The follower may keep an older point for a member that it has skipped (MR20).
+                older.retain(|id| local_points(&committed).all(|own| own != *id));
                 // The point is safe even if this request fails, and the next round repeats it.
-                let _ = self.peer.release(older, point).await;
+                let _ = self.peer.release(older, Some(&committed)).await;
                 Ok(())
             }
             Err(error) if error.code == Code::PointDamaged => {
-                self.peer.release(vec![point], 0).await?;
+                self.peer.release(vec![point], None).await?;
                 Err(error)
             }
             Err(error) => Err(error),
@@ -162,7 +162,7 @@ impl<'a> Round<'a> {
         let offer = source.offer.filter(is_own).ok_or_else(|| self.peer_changed())?;
         let point = match local_points(state).next_back() {
             Some(last) if last == offer.point || self.has_bug(Planted::MirrorLastPointSkipped) => last,
-            _ => self.transfer(&source, offer.point).await.map(|()| offer.point)?,
+            _ => self.transfer(&source, offer.point).await.map(|_| offer.point)?,
         };
         if !self.has_bug(Planted::MirrorOfferNotTaken) {
             self.peer.take_offer(offer).await?;
@@ -170,15 +170,15 @@ impl<'a> Round<'a> {
         Ok(PeerOffer { ticket, point })
     }
 
-    /// Copies the point `id` of `source`, and commits it.
-    async fn transfer(&self, source: &PeerMirror, id: u64) -> Result<()> {
+    /// Copies the point `id` of `source`, and commits it. Returns the local state after the commit.
+    async fn transfer(&self, source: &PeerMirror, id: u64) -> Result<MirrorState> {
         let point = readable_point(source, id).ok_or_else(|| self.peer_changed())?;
         let state = self.step(Step::BeginPoint(point.clone())).await?;
         PointCopy::new(self, &state, source, point).run().await?;
         let total_bytes = self.progress.get().total_bytes;
         self.progress.enter(Phase::Committing, total_bytes, total_bytes);
         self.site.close().await;
-        self.step(Step::CommitPoint(id)).await.map(drop)
+        self.step(Step::CommitPoint(id)).await
     }
 
     pub(crate) async fn step(&self, step: Step) -> Result<MirrorState> {

@@ -132,6 +132,7 @@ pub(crate) fn mirror_facts(mirror: &Mirror) -> Html {
         (fact("This cluster", mirror.role().as_str()))
         (fact(&format!("Peer {}", mirror.peer), peer_role))
         (fact("Last complete point", last_point))
+        @for it in &mirror.skipped { (fact("Missing from that point", prose(&it.describe()))) }
         (fact("Current round", round(mirror)))
         (fact("Traffic of the last round", mirror.last_round_bytes.map(bytes).unwrap_or_default()))
         @if let Some(failure) = &mirror.failure { (fact("Last error", prose(&failure.message))) }

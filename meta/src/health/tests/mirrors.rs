@@ -23,6 +23,7 @@ pub(super) fn a_mirror_is_late_after_two_intervals_until_its_follower_commits(ca
                 mirror: rig.fixture.mirror().to_ref(),
                 points: Vec::new(),
                 committed: 1,
+                skipped: Default::default(),
             });
         })
 }

@@ -24,7 +24,7 @@ use crate::leader::{Context, Leader};
 use crate::limits::{JOB_REQUEST_TTL_MS, MIRROR_LEASE_MS, MIRROR_SPACE_CHECKS_MAX, RETENTION_COMMANDS_MAX};
 use crate::state::collections::map::Map;
 use crate::state::command::{AdoptInterval, Command};
-use crate::state::history::RequestId;
+use crate::state::history::{OmittedVolumes, RequestId};
 use crate::state::mirrors::{Mirror, MirrorRole};
 use crate::state::{Refusal, State};
 
@@ -92,8 +92,8 @@ pub(crate) struct MirrorStatus {
     pub(crate) changed_at: Time,
     /// Time until which no round starts, because an operator's request is waiting for the volumes to come to rest.
     paused_until: Time,
-    /// The point that a peer is waiting for, and the time of its last poll.
-    pending_point: Option<(u64, Time)>,
+    /// The point that a peer is waiting for, the members that it leaves out, and the time of the peer's last poll.
+    pending_point: Option<(u64, OmittedVolumes, Time)>,
     /// Time at which the peer's allowance of points and offers is complete again.
     allowance_full_at: Time,
     /// A gauge exists only while its handle is kept.

@@ -18,7 +18,7 @@ use crate::queries::snapshots::is_unconfirmed;
 use crate::state::access::{Access, Caller};
 use crate::state::command::{Command, FenceMirror, Logged, MirrorCommand};
 use crate::state::history::RequestId;
-use crate::state::mirrors::{Mirror, MirrorSource};
+use crate::state::mirrors::{Mirror, MirrorRole, MirrorSource};
 use crate::state::{Refusal, is_name};
 
 /// The next step towards applying a command about a mirror.
@@ -35,6 +35,14 @@ pub enum MirrorPlan {
 }
 
 const PACED: &str = "the rate limit of the peer's requests";
+
+/// Turns an outage of devices into a final refusal of a switchover, for which the guests are stopped.
+fn refuse_if_unavailable(refusal: Refusal) -> Refusal {
+    match refusal.code {
+        Code::GroupWaits => Refusal::new(Code::SwitchoverRefused, refusal.message),
+        _ => refusal,
+    }
+}
 
 impl MirrorStatus {
     /// Uses one of the points and offers that the peer may request (MR13). Returns false if none is left for now.
@@ -55,13 +63,27 @@ impl ClusterView<'_> {
         mirror.members.values().try_for_each(|id| self.check_grant_is_new(*id))
     }
 
-    /// Checks that the follower `name` can begin a point with the volumes of `source`.
+    /// Checks that the follower `name` can begin a point with all volumes of `source`, and write to each.
     ///
     /// # Errors
-    /// The refusal that the round would get.
+    /// The refusal that the round would get, or `busy` until a new leader knows which devices are up.
     pub fn check_can_follow(&self, name: &str, source: &MirrorSource) -> Result<(), Refusal> {
-        self.state
-            .check_can_follow(self.clocks().stamp_ms(), self.state.mirror(name)?, source, &[])
+        let unresponsive = self.leader.known_unresponsive(self.state, self.now)?;
+        let result = self.state.check_can_follow(
+            self.clocks().stamp_ms(),
+            self.state.mirror(name)?,
+            source,
+            &unresponsive,
+        );
+        result.map_err(refuse_if_unavailable)
+    }
+
+    /// Fails if the peer could not read the last point of the primary `mirror`, because devices are down here.
+    fn check_can_hand_over(&self, mirror: &Mirror) -> Result<(), Refusal> {
+        let unresponsive = self.leader.known_unresponsive(self.state, self.now)?;
+        let mut ids = mirror.members.values();
+        ids.try_for_each(|id| self.state.check_write_quorum(*id, &unresponsive))
+            .map_err(refuse_if_unavailable)
     }
 
     /// Fails if a VM has a member plugged in. A paused VM may not have claimed its disk yet.
@@ -111,6 +133,9 @@ impl Leader {
                 Command::Mirror(MirrorCommand::MakeOffer(_)) | Command::Mirror(MirrorCommand::DemoteMirror(_))
             ) {
                 self.view(cx).check_mirror_unplugged(mirror)?;
+            }
+            if matches!(command, Command::Mirror(MirrorCommand::MakeOffer(_))) && mirror.role == MirrorRole::Primary {
+                self.view(cx).check_can_hand_over(mirror)?;
             }
         }
         let mut command = command.clone();
@@ -201,17 +226,19 @@ impl Leader {
         let mirror = cx.state.mirror(name)?;
         let busy = |what: &str| Refusal::new(Code::Busy, format!("the point is waiting for {what}: try again"));
         self.term.mirrors.refresh(cx.state, cx.now);
+        // A new leader that does not know the devices yet tries all members.
+        let unresponsive = self.recently_unresponsive(cx.state, cx.now).unwrap_or_default();
         let status = self.term.mirrors.status_mut(name);
-        let point = match status
+        let (point, omitted) = match status
             .pending_point
             .take()
-            .filter(|(_, polled_at)| cx.now < *polled_at + ms(JOB_REQUEST_WAIT_MS))
+            .filter(|(.., polled_at)| cx.now < *polled_at + ms(JOB_REQUEST_WAIT_MS))
         {
-            Some((point, _)) => point,
-            None if status.take_allowance(cx.now) => random.max(1),
+            Some((point, omitted, _)) => (point, omitted),
+            None if status.take_allowance(cx.now) => (random.max(1), cx.state.omitted_members(mirror, &unresponsive)?),
             None => return Err(busy(PACED)),
         };
-        let (names, details) = cx.state.point_request(name, point)?;
+        let (names, details) = cx.state.point_request_without(name, point, omitted.clone())?;
         let waits_for =
             match self
                 .snapshot_jobs
@@ -222,7 +249,7 @@ impl Leader {
                 Progress::Waiting(what) => what,
                 Progress::Refused(refusal) => return Err(refusal),
             };
-        self.term.mirrors.status_mut(name).pending_point = Some((point, cx.now));
+        self.term.mirrors.status_mut(name).pending_point = Some((point, omitted, cx.now));
         Err(busy(&waits_for))
     }
 

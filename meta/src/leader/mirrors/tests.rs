@@ -9,8 +9,8 @@ use crate::leader::testing::Rig;
 use crate::limits::{MIRROR_BURST_MAX, MIRROR_PACE_MS, MIRROR_SLICE_MS, MIRROR_TICKET_MS};
 use crate::queries;
 use crate::state::history::tests::V;
-use crate::state::mirrors::ReleasePoints;
 use crate::state::mirrors::tests::{NAME, PEER, create_follower, create_primary};
+use crate::state::mirrors::{MakeOffer, MirrorSource, ReleasePoints, SkippedVolume};
 use crate::state::tests::{GIB, create};
 
 fn empty() -> Rig {
@@ -126,6 +126,87 @@ fn peer_probe_result_from_before_a_mirror_role_change_is_ignored() {
     assert_eq!(rig.fixture.mirror().settings.every_ms, 60_000);
 }
 
+/// Stops the nodes `numbers`, and waits until the leader has noticed that.
+fn stop_nodes(rig: &mut Rig, numbers: &[u8]) {
+    numbers.iter().for_each(|number| rig.stop_node(*number));
+    rig.pass(30);
+}
+
+#[test]
+fn switchover_is_refused_on_either_side_unless_each_member_has_a_write_quorum_there() {
+    let mut follower = empty();
+    follower.apply(create_follower(NAME));
+    follower.fixture.copy_point(1, &["v"]);
+    let mut described = follower.state().mirror_state(NAME, PEER, 0).unwrap().public.unwrap();
+    described.set_role(admin::MirrorRole::Primary);
+    let source = MirrorSource::of(&described).unwrap();
+    let mut primary = Rig::with_primary();
+    let mover = primary.add_principal("mover", 9, cairn_trust::Role::Mover);
+    let offer = Command::from(MakeOffer {
+        mirror: primary.fixture.mirror().to_ref(),
+        ticket: 1,
+        epoch: primary.fixture.mirror().offer_epoch(),
+    });
+    for (node, refusal) in [(1, None), (2, Some(Code::SwitchoverRefused))] {
+        stop_nodes(&mut follower, &[node]);
+        let checked = follower.call(|leader, cx| leader.view(cx).check_can_follow(NAME, &source));
+        assert_eq!(checked.err().map(|it| it.code), refusal);
+        stop_nodes(&mut primary, &[node]);
+        let planned = primary.call_as(&mover, |leader, cx, access| {
+            leader.try_mirror_command(cx, (&mover, access), NAME, &offer)
+        });
+        assert_eq!(planned.err().map(|it| it.code), refusal);
+    }
+}
+
+#[test]
+fn point_leaves_out_a_member_whose_devices_are_down() {
+    let mut rig = Rig::with_primary();
+    let mut single = create("single", GIB);
+    (single.settings.replicas, single.settings.write_quorum) = (1, 1);
+    single.settings.allow_single_replica = true;
+    rig.apply(single);
+    let id = rig.state().names()["single"];
+    rig.apply(crate::state::mirrors::UpdateMirror {
+        mirror: rig.fixture.mirror().to_ref(),
+        add: vec![id],
+        ..Default::default()
+    });
+    let own = rig.state().groups_of(id).next().unwrap().1.in_sync[0];
+    let node = (1..=3)
+        .find(|number| crate::state::tests::device(*number) == own)
+        .unwrap();
+    stop_nodes(&mut rig, &[node]);
+    rig.pass_with(3, |rig| {
+        drop(rig.call(|leader, cx| leader.poll_point(cx, NAME, cx.unix_ms)))
+    });
+    let point = &rig.fixture.mirror().points[0];
+    let skipped = Vec::from_iter(point.skipped.values().map(|it| it.name.as_str()));
+    assert_eq!((point.layers.len(), skipped), (1, vec!["single"]));
+}
+
+#[test]
+fn primary_reports_a_volume_that_the_follower_has_skipped() {
+    let mut rig = Rig::with_primary();
+    rig.poll_mirrors(1, None);
+    let snapshots = rig.fixture.point_snapshots(1);
+    rig.apply(snapshots);
+    let volume = SkippedVolume {
+        name: "v".into(),
+        reason: Refusal::new(Code::KeyUnavailable, "no key").into(),
+    };
+    let key = *rig.fixture.mirror().members.keys().next().unwrap();
+    rig.apply(ReleasePoints {
+        mirror: rig.fixture.mirror().to_ref(),
+        points: Vec::new(),
+        committed: 1,
+        skipped: [(key, volume)].into(),
+    });
+    let shown = rig.shown_mirror();
+    assert_eq!(shown.condition().text, "incomplete");
+    assert_eq!(shown.volumes[0].condition().text, "skipped");
+}
+
 #[test]
 fn an_expired_ticket_is_closed_with_a_reason() {
     let mut rig = Rig::with_primary();
@@ -151,6 +232,7 @@ fn mirror_snapshots_are_rate_limited_after_an_initial_burst() {
                     mirror: rig.fixture.mirror().to_ref(),
                     points: vec![point],
                     committed: 0,
+                    skipped: Default::default(),
                 });
             }
             Err(refusal) => assert_eq!(refusal.code, Code::Busy),

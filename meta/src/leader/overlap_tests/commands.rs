@@ -49,10 +49,10 @@ const ENTRIES: &[(Entry, &str)] = &[
          FinishJob QueueRestoreInPlace SaveCheckpoint ClaimTarget QueueInstantRestore FinishInstantRestore \
          NoteOriginDamage CancelJob ForgetStore DropSeries NoteUsage QueueSweep ExpectBackups NoteDomain \
          CreateMirror UpdateMirror RemoveMirrorVolumes DeleteMirror SyncMirror TestMirror PromoteMirror \
-         DemoteMirror FenceMirror ClaimMirror BeginPoint SaveCursor CommitPoint PreparePoint ReleasePoints \
-         MakeOffer TakeOffer FinishSwitchover CloseTicket BookmarkPoints AdoptInterval Attach Detach EvictVolume \
-         ArbitrateClaim AllowInitiator DenyInitiator AdvanceDenials EvictGuests ConfirmQuorum AddReplica EndWaits \
-         NoteWriteChecks FinishVerification SetProfile InheritLimits AcceptLoss AbandonReplicas AdoptVolume",
+         DemoteMirror FenceMirror ClaimMirror BeginPoint SaveCursor SkipMember CommitPoint PreparePoint \
+         ReleasePoints MakeOffer TakeOffer FinishSwitchover CloseTicket BookmarkPoints AdoptInterval Attach Detach \
+         EvictVolume ArbitrateClaim AllowInitiator DenyInitiator AdvanceDenials EvictGuests ConfirmQuorum AddReplica \
+         EndWaits NoteWriteChecks FinishVerification SetProfile InheritLimits AcceptLoss AbandonReplicas AdoptVolume",
     ),
     (
         Entry::OnCredentials,

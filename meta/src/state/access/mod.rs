@@ -632,6 +632,7 @@ impl State {
             Command::Mirror(MirrorCommand::ClaimMirror(_))
             | Command::Mirror(MirrorCommand::BeginPoint(_))
             | Command::Mirror(MirrorCommand::SaveCursor(_))
+            | Command::Mirror(MirrorCommand::SkipMember(_))
             | Command::Mirror(MirrorCommand::CommitPoint(_))
             | Command::Mirror(MirrorCommand::PreparePoint(_))
             | Command::Mirror(MirrorCommand::ReleasePoints(_))

@@ -40,7 +40,10 @@ pub use locks::{AdvanceLockClock, EndLocks, Lock, LockSnapshot, LockSpan, Unlock
 pub(super) use points::POINT_SCHEDULE;
 pub use public::PublishSnapshot;
 pub use rollback::{EvictGuests, LastRollback, RollBack, RollbackTarget};
-pub use take::{ClosedHead, ConfirmSnapshots, CreateSnapshots, EndAttempt, NewSnapshot, NumberLayers, SnapshotOptions};
+pub use take::{
+    ClosedHead, ConfirmSnapshots, CreateSnapshots, EndAttempt, NewSnapshot, NumberLayers, OmittedVolumes,
+    SnapshotOptions,
+};
 
 use super::codec::{numbered, record};
 use super::command::VolumeRef;

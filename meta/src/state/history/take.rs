@@ -11,7 +11,7 @@ use cairn_proto::limits::{SNAPSHOTS_PER_VOLUME_MAX, VOLUME_NAME_BYTES_MAX};
 use super::{RequestId, Snapshot, SnapshotKind, check_distinct};
 use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, SNAPSHOT_LABEL_BYTES_MAX, SNAPSHOTS_MAX};
 use crate::state::access::principals::check_name;
-use crate::state::backups::JobSpec;
+use crate::state::backups::{JobFailureReason, JobSpec};
 use crate::state::codec::record;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
@@ -45,6 +45,9 @@ record! {
     }
 }
 
+/// The volumes that a request for snapshots leaves out, each with the reason.
+pub type OmittedVolumes = BTreeMap<VolumeId, JobFailureReason>;
+
 record! {
     /// Options shared by all snapshots of one request.
     #[derive(Default)]
@@ -65,6 +68,8 @@ record! {
         pub unfrozen: BTreeMap<VolumeId, String>,
         /// The backup job to queue for each snapshot, if the snapshots are taken for backups.
         pub job: Option<Box<JobSpec>>,
+        /// The members of the backup set or the mirror that can take no snapshot now (rules VS7 and MR18).
+        pub omitted: OmittedVolumes,
     }
 }
 
@@ -274,6 +279,23 @@ impl State {
         Err(Refusal::new(Code::NoSpace, message))
     }
 
+    /// Fails with `group-waits` if a group of volume `id` can't be written without the `unresponsive` devices.
+    pub(crate) fn check_write_quorum(&self, id: VolumeId, unresponsive: &[DeviceId]) -> Result<(), Refusal> {
+        let volume = &self.volumes[&id];
+        let has_quorum = self.groups_of(id).all(|(_, group)| {
+            let up = group.in_sync.iter().filter(|it| !unresponsive.contains(it)).count();
+            up == group.in_sync.len() || up >= group.seal_quorum(volume).max(volume.quorums().in_sync_min())
+        });
+        if has_quorum {
+            return Ok(());
+        }
+        let message = format!(
+            "too few replicas of volume `{}` are online: see `cairn status`",
+            volume.name
+        );
+        Err(Refusal::new(Code::GroupWaits, message))
+    }
+
     pub(in crate::state) fn create_snapshots(
         &mut self,
         time_ms: u64,
@@ -322,7 +344,7 @@ impl State {
         let taken = Vec::from_iter(names.iter().map(|(id, _)| (*id, self.volumes[id].layer)));
         self.volumes.extend(changed);
         if details.is_point() {
-            self.record_point(time_ms, details.id, &taken);
+            self.record_point(time_ms, details, &taken);
             return Ok(Outcome::Done);
         }
         for (id, name) in names {

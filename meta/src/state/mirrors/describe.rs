@@ -2,12 +2,15 @@
 
 use cairn_api::admin;
 use cairn_api::internal::{
-    IncomingPoint, MemberState, MirrorState, PeerMirror, PeerOffer, PeerPoint, PeerVolume, PointSnapshot, RoundCursor,
+    IncomingPoint, MemberState, MirrorState, PeerMirror, PeerOffer, PeerPoint, PeerSkippedVolume, PeerVolume,
+    PointSnapshot, RoundCursor,
 };
 use cairn_api::limits::MIRROR_VOLUMES_MAX;
 use cairn_proto::ids::VolumeId;
 
-use super::{Mirror, MirrorRole, Point, mirror_not_found};
+use super::{Mirror, MirrorRole, Point, SkippedVolumes, mirror_not_found};
+use crate::convert::single_line;
+use crate::limits::SKIP_REASON_BYTES_MAX;
 use crate::state::Refusal;
 use crate::state::model::{State, Volume};
 
@@ -30,6 +33,18 @@ fn peer_volume(key: u64, volume: &Volume, size_bytes: u64) -> PeerVolume {
         encrypted: volume.key.is_some(),
         shared: volume.guests.shared,
     }
+}
+
+fn peer_skipped(skipped: &SkippedVolumes) -> Vec<PeerSkippedVolume> {
+    let volumes = skipped.iter().map(|(key, it)| PeerSkippedVolume {
+        key: *key,
+        name: it.name.clone(),
+        reason: Some(admin::JobFailure {
+            code: it.reason.code.clone(),
+            message: single_line(&it.reason.message, SKIP_REASON_BYTES_MAX),
+        }),
+    });
+    volumes.take(MIRROR_VOLUMES_MAX).collect()
 }
 
 impl State {
@@ -77,6 +92,8 @@ impl State {
                     block: it.cursor.1,
                 }),
             }),
+            incoming_members: mirror.incoming.iter().flat_map(|it| it.sizes.keys().copied()).collect(),
+            skipped: peer_skipped(&mirror.skipped),
             members: mirror
                 .members
                 .iter()
@@ -99,6 +116,7 @@ impl State {
             age_ms: now_ms.saturating_sub(point.taken_ms),
             volumes: volumes.collect::<Option<_>>()?,
             bookmark: point.is_bookmark,
+            skipped: peer_skipped(&point.skipped),
         })
     }
 

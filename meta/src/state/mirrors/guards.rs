@@ -239,6 +239,7 @@ impl State {
             Command::Mirror(MirrorCommand::ClaimMirror(_))
             | Command::Mirror(MirrorCommand::BeginPoint(_))
             | Command::Mirror(MirrorCommand::SaveCursor(_))
+            | Command::Mirror(MirrorCommand::SkipMember(_))
             | Command::Mirror(MirrorCommand::CommitPoint(_)) => true,
             Command::Mirror(MirrorCommand::PreparePoint(_)) | Command::Mirror(MirrorCommand::ReleasePoints(_)) => true,
             Command::Snapshot(SnapshotCommand::CreateSnapshots(it)) => it.details.is_point(),

@@ -8,7 +8,7 @@ use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{DeviceId, Family, VolumeId};
 
 use super::settings::default_size_limit;
-use super::{Membership, Mirror, MirrorEdits, MirrorRef, MirrorRole};
+use super::{Membership, Mirror, MirrorEdits, MirrorRef, MirrorRole, SkippedVolume};
 use crate::limits::{MIRROR_EVERY_DEFAULT_MS, MIRRORS_MAX};
 use crate::state::access::principals::check_name;
 use crate::state::codec::record;
@@ -63,12 +63,14 @@ record! {
 }
 
 record! {
-    /// Command that turns members of a primary, or retired members of a follower, into ordinary volumes.
+    /// Command that turns members into ordinary volumes. At a follower, the primary must no longer mirror them.
     #[derive(Default)]
     pub struct RemoveMirrorVolumes {
         pub mirror: MirrorRef,
         pub request: RequestId,
         pub volumes: Vec<VolumeId>,
+        /// At a follower: whether a probe has found that the primary has no members, so that no round will retire any.
+        pub is_peer_empty: bool,
     }
 }
 
@@ -254,7 +256,7 @@ impl State {
     }
 
     /// Returns the volumes that the label or the VM of a primary selects.
-    fn selected_by(&self, mirror: &Mirror) -> BTreeSet<VolumeId> {
+    pub(super) fn selected_by(&self, mirror: &Mirror) -> BTreeSet<VolumeId> {
         match (mirror.settings.label.split_once('='), mirror.settings.family) {
             _ if mirror.role != MirrorRole::Primary => BTreeSet::new(),
             (Some((key, value)), _) => self.volumes_with_label(&mirror.tenant, key, value),
@@ -263,19 +265,20 @@ impl State {
         }
     }
 
-    /// Adds the selected volumes that are in no mirror.
+    /// Adds the selected volumes that are in no mirror. Returns the first refusal, after it has tried all.
     pub(super) fn add_selected(&mut self, time_ms: u64, mirror: &mut Mirror) -> Result<(), Refusal> {
         // A domain that is defined again, as after a failover, has a new id.
         let running = self
             .mirror_members(mirror)
             .find_map(|(_, it)| it.family_of_domain(&mirror.settings.vm));
         mirror.settings.family = running.or(mirror.settings.family);
+        let mut result = Ok(());
         for id in self.selected_by(mirror) {
             if self.volumes[&id].mirror.is_none() {
-                self.add_to_mirror(time_ms, mirror, id)?;
+                result = result.and(self.add_to_mirror(time_ms, mirror, id));
             }
         }
-        Ok(())
+        result
     }
 
     pub(in crate::state) fn remove_mirror_volumes(
@@ -288,7 +291,14 @@ impl State {
                 return Ok(());
             }
             let ids = BTreeSet::from_iter(command.volumes.iter().copied());
-            ids.iter().try_for_each(|id| state.check_may_leave(mirror, *id))?;
+            // The mirror may have begun a switchover since the probe.
+            let is_abandoned = command.is_peer_empty && mirror.ticket.is_none() && mirror.offer.is_none();
+            for id in &ids {
+                match state.check_may_leave(mirror, *id) {
+                    Err(refusal) if refusal.code == Code::NotPrimary && is_abandoned => state.abandon_copy(mirror, *id),
+                    result => result?,
+                }
+            }
             ids.iter().try_for_each(|id| state.release_member(time_ms, mirror, *id))
         })
     }
@@ -306,7 +316,7 @@ impl State {
             .incoming
             .as_ref()
             .is_some_and(|it| it.sizes.contains_key(&member.key));
-        if member.is_follower && (!member.is_retired || is_incoming) {
+        if member.is_follower && (!member.is_retired || is_incoming || mirror.skipped.contains_key(&member.key)) {
             let message = format!("the primary still mirrors volume `{name}`: remove it there, and wait for a round");
             return Err(Refusal::new(Code::NotPrimary, message));
         }
@@ -368,15 +378,17 @@ impl State {
         let Some(member) = volume.mirror.take() else { return };
         volume.revise_urgently();
         mirror.members.remove(&member.key);
+        mirror.skipped.remove(&member.key);
         mirror.points.retain_mut(|point| {
             point.layers.remove(&member.key);
+            point.skipped.remove(&member.key);
             !point.layers.is_empty()
         });
         self.release_unused_snapshots(time_ms, mirror, id);
     }
 
-    /// Prepares the forced deletion of the follower's volume `id`, which is the remedy for a damaged or lost copy. The
-    /// next round creates the volume again, and until then the other members can be promoted without it.
+    /// Ends the round, and takes the follower's volume `id` out of the last point, so that the other members can be
+    /// promoted without it.
     fn abandon_copy(&mut self, mirror: &mut Mirror, id: VolumeId) {
         self.fence_round(mirror);
         if !mirror.has_copied_offer() {
@@ -398,10 +410,16 @@ impl State {
         let Some(mut mirror) = self.mirror_of(&self.volumes[&id]).cloned() else {
             return;
         };
-        if self.volumes[&id].is_follower() {
+        let mut missing = None;
+        // A forced deletion is the remedy for a damaged or lost copy. The next round creates the volume again.
+        if let Some(member) = self.volumes[&id].mirror.clone().filter(|it| it.is_follower) {
             self.abandon_copy(&mut mirror, id);
+            let reason = Refusal::new(Code::VolumeNotFound, "the follower's copy was deleted");
+            let is_mirrored = (member.last.is_some() && !member.is_retired) || mirror.skipped.contains_key(&member.key);
+            missing = is_mirrored.then(|| (member.key, SkippedVolume::of(&self.volumes[&id], reason)));
         }
         self.unlink_member(time_ms, &mut mirror, id);
+        mirror.skipped.extend(missing);
         self.store_mirror(time_ms, mirror);
     }
 }

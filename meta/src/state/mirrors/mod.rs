@@ -1,5 +1,5 @@
 //! This cluster's side of each mirror: its role, members and points. `client/backup/mirror/DESIGN.md` has the rules MR1
-//! to MR17, and the commands here enforce all that concern the metadata. Invariants:
+//! to MR20, and the commands here enforce all that concern the metadata. Invariants:
 //!
 //! 1. A volume has a [`Membership`] exactly if a mirror lists it. It is then not in the trash.
 //! 2. Unless the mirror is recovered, all members have its role.
@@ -20,6 +20,7 @@ mod recovery;
 mod roles;
 mod rounds;
 mod settings;
+mod skipped;
 mod switchover;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -40,6 +41,7 @@ pub use self::roles::{DemoteMirror, FenceMirror, PromoteMirror};
 pub(crate) use self::rounds::peer_invalid;
 pub use self::rounds::{BeginPoint, ClaimMirror, CommitPoint, RoundRef, SaveCursor, SyncMirror};
 pub use self::settings::{AdoptInterval, MirrorEdits, MirrorSettings, UpdateMirror};
+pub use self::skipped::{SkipMember, SkippedVolume, SkippedVolumes};
 pub use self::switchover::{CloseTicket, FinishSwitchover, MakeOffer, TakeOffer};
 use super::codec::parts::tables;
 use super::codec::{Codec, numbered, record};
@@ -90,6 +92,8 @@ record! {
         pub points_taken: u64,
         /// The id and the Unix time in milliseconds of the newest point that both sides are known to have had.
         pub replicated: Option<(u64, u64)>,
+        /// The volumes that the follower lacks in that point (MR19).
+        pub skipped: SkippedVolumes,
         /// The round of the current generation.
         pub claim: Option<RoundClaim>,
         /// The point that a round has begun to copy.
@@ -122,6 +126,8 @@ record! {
         pub layers: BTreeMap<u64, Layer>,
         /// Whether the point has given up its data, and is only a base for lists of changes.
         pub is_bookmark: bool,
+        /// The volumes of which this side could take no snapshot, as the primary (MR18).
+        pub skipped: SkippedVolumes,
     }
 }
 
@@ -150,6 +156,8 @@ record! {
         pub names: BTreeMap<u64, String>,
         /// The member key and the block number before which everything is durable.
         pub cursor: (u64, u64),
+        /// The volumes that the commit leaves out. They are in neither `sizes` nor `names` (MR18).
+        pub skipped: SkippedVolumes,
     }
 }
 
@@ -186,7 +194,8 @@ record! {
         pub key: u64,
         /// Whether the volume takes no guests, because its contents may be half a round (MR5).
         pub is_follower: bool,
-        /// Whether the follower's last point lacks this member.
+        /// Whether the follower's last point lacks this member. Unless it is in [`Mirror::skipped`], the primary no
+        /// longer mirrors it.
         pub is_retired: bool,
         /// The state to which a follower's volume returns before it takes guests. `None` before its first point.
         pub last: Option<LastPoint>,

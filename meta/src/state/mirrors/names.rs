@@ -42,8 +42,8 @@ impl State {
             return Ok(name);
         }
         let message = format!(
-            "volume `{name}` already exists, and a mirror never overwrites another volume: rename it, or follow with \
-             --prefix"
+            "volume `{name}` already exists at the follower, and a mirror never overwrites another volume: rename or \
+             delete it there, or follow with --prefix"
         );
         Err(Refusal::new(Code::NameTaken, message))
     }

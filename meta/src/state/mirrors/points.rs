@@ -7,11 +7,11 @@ use cairn_api::limits::MIRROR_POINTS_MAX;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::planted::Planted;
 
-use super::{LastPoint, Mirror, MirrorRef, MirrorRole, Point};
+use super::{LastPoint, Mirror, MirrorRef, MirrorRole, Point, SkippedVolumes};
 use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, UNDONE_KEPT_MS};
 use crate::state::backups::JobSpec;
 use crate::state::codec::record;
-use crate::state::history::{POINT_SCHEDULE, RequestId, SnapshotOptions, utc_stamp};
+use crate::state::history::{OmittedVolumes, POINT_SCHEDULE, RequestId, SnapshotOptions, utc_stamp};
 use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal, invalid};
 
@@ -37,6 +37,8 @@ record! {
         pub points: Vec<u64>,
         /// The id of the follower's last point; 0 if unknown.
         pub committed: u64,
+        /// The volumes that the follower lacks in that point (MR19).
+        pub skipped: SkippedVolumes,
     }
 }
 
@@ -77,31 +79,44 @@ impl State {
     pub(in crate::state) fn prepare_point(&mut self, time_ms: u64, command: &PreparePoint) -> Result<Outcome, Refusal> {
         self.change_mirror(time_ms, &command.mirror, |state, mirror| {
             mirror.check_primary()?;
-            state.add_selected(time_ms, mirror)
+            // The point names a volume that can't join, and the members go on (MR18).
+            let _ = state.add_selected(time_ms, mirror);
+            Ok(())
         })
     }
 
     /// Returns the names and options of the snapshots that form the new point `point` of mirror `name`.
     ///
     /// # Errors
-    /// The mirror is not a primary, or has no members.
+    /// The mirror is not a primary, or has no member that can take a snapshot.
     pub fn point_request(&self, name: &str, point: u64) -> Result<(Vec<(VolumeId, String)>, SnapshotOptions), Refusal> {
+        self.point_request_without(name, point, self.omitted_members(self.mirror(name)?, &[])?)
+    }
+
+    /// Like [`point_request`](Self::point_request), for all members but the `omitted` ones.
+    pub(crate) fn point_request_without(
+        &self,
+        name: &str,
+        point: u64,
+        omitted: OmittedVolumes,
+    ) -> Result<(Vec<(VolumeId, String)>, SnapshotOptions), Refusal> {
         let mirror = self.mirror(name)?;
         mirror.check_primary()?;
         if mirror.members.is_empty() {
             return Err(invalid(format!(
-                "mirror `{name}` has no volumes: run `cairn mirror add` at the primary"
+                "mirror `{name}` has no volumes: run `cairn mirror add` at the primary, or `cairn mirror delete` in \
+                 both clusters"
             )));
         }
+        let taken = mirror.members.values().filter(|id| !omitted.contains_key(id));
+        let names = taken.map(|id| (*id, point_name(point))).collect();
         let details = SnapshotOptions {
             id: RequestId((u128::from(mirror.epoch) << 64 | u128::from(point)).to_be_bytes()),
             schedule: POINT_SCHEDULE.to_string(),
+            omitted,
             ..SnapshotOptions::default()
         };
-        Ok((
-            mirror.members.values().map(|id| (*id, point_name(point))).collect(),
-            details,
-        ))
+        Ok((names, details))
     }
 
     /// Checks that a request from [`point_request`](Self::point_request) is still current, and within the limits.
@@ -117,7 +132,8 @@ impl State {
             )
         };
         let mirror = self.mirror_of(&self.volumes[&names[0].0]).ok_or_else(changed)?;
-        let (current_names, current) = self.point_request(&mirror.name, point_of(details.id))?;
+        let (current_names, current) =
+            self.point_request_without(&mirror.name, point_of(details.id), details.omitted.clone())?;
         if current_names != names || current.id != details.id {
             return Err(changed());
         }
@@ -136,23 +152,32 @@ impl State {
     }
 
     /// Records the snapshots `taken`, which have passed [`check_point`](Self::check_point), as a point.
-    pub(in crate::state) fn record_point(&mut self, time_ms: u64, request: RequestId, taken: &[(VolumeId, Layer)]) {
+    pub(in crate::state) fn record_point(
+        &mut self,
+        time_ms: u64,
+        details: &SnapshotOptions,
+        taken: &[(VolumeId, Layer)],
+    ) {
         let mut mirror = self
             .mirror_of(&self.volumes[&taken[0].0])
             .expect("the request was checked")
             .clone();
-        let layers = mirror
+        let members = mirror
             .members
-            .keys()
+            .iter()
+            .filter(|(_, id)| !details.omitted.contains_key(id));
+        let layers = members
             .zip(taken)
-            .map(|(key, (_, layer))| (*key, *layer))
+            .map(|((key, _), (_, layer))| (*key, *layer))
             .collect();
+        let skipped = self.skipped_by_primary(time_ms, &mirror, &details.omitted);
         mirror.points_taken += 1;
         mirror.points.push(Point {
-            id: point_of(request),
+            id: point_of(details.id),
             taken_ms: time_ms,
             layers,
             is_bookmark: false,
+            skipped,
         });
         self.store_mirror(time_ms, mirror);
     }
@@ -211,7 +236,12 @@ impl State {
             let position = |id| mirror.points.iter().position(|it| it.id == id);
             let known = mirror.replicated.and_then(|(id, _)| position(id));
             if let Some(index) = position(command.committed).filter(|index| Some(*index) > known) {
-                mirror.replicated = Some((command.committed, mirror.points[index].taken_ms));
+                let point = &mirror.points[index];
+                mirror.replicated = Some((point.id, point.taken_ms));
+                mirror.skipped.clone_from(&command.skipped);
+                mirror
+                    .skipped
+                    .retain(|key, _| mirror.members.contains_key(key) || point.skipped.contains_key(key));
             }
             mirror.points.retain(|it| !command.points.contains(&it.id));
             Ok(())

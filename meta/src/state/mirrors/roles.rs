@@ -102,6 +102,7 @@ impl State {
             return Err(Refusal::new(Code::SwitchoverRefused, message));
         }
         if mirror.ticket.is_none() {
+            mirror.check_nothing_skipped()?;
             mirror.churn = Default::default();
             // Every later round knows the ticket, so any point that it begins is the peer's offer.
             self.fence_round(mirror);
@@ -135,7 +136,7 @@ impl State {
                 id: first.id,
                 taken_ms: first.taken_ms,
                 layers,
-                is_bookmark: false,
+                ..Point::default()
             });
         }
         let advice = match mirror.role {
@@ -152,13 +153,15 @@ impl State {
 
     pub(super) fn become_primary(&mut self, time_ms: u64, mirror: &mut Mirror) -> Result<(), Refusal> {
         self.fence_round(mirror);
-        for id in mirror.members.clone().into_values() {
+        for (key, id) in mirror.members.clone() {
             let volume = &self.volumes[&id];
-            if volume.is_retired() || (volume.is_follower() && volume.last_point().is_none()) {
+            let is_retired = volume.is_retired() && !self.is_left_behind(mirror, &mirror.skipped, key);
+            if is_retired || (volume.is_follower() && volume.last_point().is_none()) {
                 self.release_member(time_ms, mirror, id)?;
             } else {
                 self.return_to_last_point(time_ms, mirror, id)?;
                 let member = self.member_mut(id).membership_mut();
+                member.is_retired = false;
                 member.last = None;
                 member.fallback = None;
             }
@@ -243,6 +246,7 @@ impl State {
         mirror.role = role;
         mirror.epoch += 1;
         mirror.incoming = None;
+        mirror.skipped.clear();
         mirror.sync = None;
         mirror.ticket = None;
         mirror.offer = None;

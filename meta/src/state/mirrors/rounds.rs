@@ -9,7 +9,7 @@ use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::ByteSize;
 
-use super::{IncomingPoint, Mirror, MirrorRef, MirrorRole, Point, RoundClaim, SourceVolume};
+use super::{IncomingPoint, Mirror, MirrorRef, MirrorRole, Point, RoundClaim, SkippedVolumes, SourceVolume};
 use crate::limits::{FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef, VolumeSettings};
@@ -56,6 +56,8 @@ record! {
         pub age_ms: u64,
         /// The members in the point, by key.
         pub volumes: BTreeMap<u64, SourceVolume>,
+        /// The volumes that the peer has left out of the point.
+        pub skipped: SkippedVolumes,
         /// The devices that the proposer considers dead.
         pub unresponsive: Vec<DeviceId>,
     }
@@ -79,8 +81,16 @@ record! {
     }
 }
 
+impl IncomingPoint {
+    /// Makes the running round fail at its next step, and the next round begin a new point.
+    pub(super) fn start_over(&mut self) {
+        self.id = 0;
+        self.cursor = (0, 0);
+    }
+}
+
 impl Mirror {
-    fn stale_round(&self) -> Refusal {
+    pub(super) fn stale_round(&self) -> Refusal {
         let message = format!(
             "another round or an operator has ended this round of mirror `{}`",
             self.name
@@ -88,7 +98,7 @@ impl Mirror {
         Refusal::new(Code::StaleGeneration, message)
     }
 
-    fn incoming_mut(&mut self, point: u64) -> Result<&mut IncomingPoint, Refusal> {
+    pub(super) fn incoming_mut(&mut self, point: u64) -> Result<&mut IncomingPoint, Refusal> {
         let stale = self.stale_round();
         self.incoming.as_mut().filter(|it| it.id == point).ok_or(stale)
     }
@@ -149,8 +159,7 @@ impl State {
             && let Some(mirror) = self.mirrors.by_name.get_mut(&member.mirror.name)
             && let Some(incoming) = mirror.incoming.as_mut().filter(|it| it.sizes.contains_key(&member.key))
         {
-            incoming.id = 0;
-            incoming.cursor = (0, 0);
+            incoming.start_over();
         }
     }
 
@@ -192,6 +201,7 @@ impl State {
     pub(in crate::state) fn begin_point(&mut self, time_ms: u64, command: &BeginPoint) -> Result<Outcome, Refusal> {
         self.change_mirror(time_ms, &command.round.mirror, |state, mirror| {
             state.check_round(mirror, &command.round)?;
+            let has_begun = mirror.claim.as_ref().is_some_and(|it| it.is_writing);
             mirror.set_writing(true)?;
             let is_known =
                 mirror.points.iter().any(|it| it.id == command.point) && !state.planted.is(Planted::MirrorAnyOffer);
@@ -200,22 +210,20 @@ impl State {
             }
             mirror.check_churn(time_ms)?;
             let last_event = state.last_event();
-            state.provide_volumes(time_ms, mirror, &command.volumes, &command.unresponsive)?;
+            let skipped = state.provide_point(time_ms, mirror, command, has_begun)?;
             mirror.churn.add(time_ms, state.last_event() - last_event);
             state.keep_unreplicated(mirror);
             mirror.epoch += u64::from(mirror.offer.take().is_some());
             mirror.ticket.iter_mut().for_each(|ticket| ticket.has_offer = true);
+            let copied = || command.volumes.iter().filter(|(key, _)| !skipped.contains_key(key));
             let new = IncomingPoint {
                 id: command.point,
                 taken_ms: time_ms.saturating_sub(command.age_ms),
                 generation: mirror.generation,
-                sizes: command.volumes.iter().map(|(key, it)| (*key, it.size_bytes)).collect(),
-                names: command
-                    .volumes
-                    .iter()
-                    .map(|(key, it)| (*key, mirror.local_name(it)))
-                    .collect(),
+                sizes: copied().map(|(key, it)| (*key, it.size_bytes)).collect(),
+                names: copied().map(|(key, it)| (*key, mirror.local_name(it))).collect(),
                 cursor: (0, 0),
+                skipped,
             };
             // The primary may have removed members from the point since it was begun.
             let is_same = |old: &IncomingPoint| {
@@ -225,6 +233,7 @@ impl State {
                 Some(old) if is_same(&old) => IncomingPoint {
                     sizes: new.sizes,
                     names: new.names,
+                    skipped: new.skipped,
                     ..old
                 },
                 Some(old) if state.planted.is(Planted::MirrorCursorKept) => IncomingPoint {
@@ -245,6 +254,28 @@ impl State {
         volumes: &BTreeMap<u64, SourceVolume>,
         unresponsive: &[DeviceId],
     ) -> Result<(), Refusal> {
+        self.remove_abandoned_members(time_ms, mirror, volumes)?;
+        self.check_size_limit(mirror, volumes)?;
+        for key in volumes.keys() {
+            self.provide_volume(time_ms, mirror, *key, volumes, unresponsive)?;
+            self.check_room_for_round(mirror.members[key])?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the devices of member `id` are nearly full. That fails the whole round: all members share the space,
+    /// and a skipped member would keep a further point (MR20).
+    pub(super) fn check_room_for_round(&self, id: VolumeId) -> Result<(), Refusal> {
+        self.check_space(id, SNAPSHOT_FREE_PERCENT_MIN)
+    }
+
+    /// Validates the peer's `volumes`, and deletes the other members that have never had a point.
+    pub(super) fn remove_abandoned_members(
+        &mut self,
+        time_ms: u64,
+        mirror: &mut Mirror,
+        volumes: &BTreeMap<u64, SourceVolume>,
+    ) -> Result<(), Refusal> {
         let is_valid =
             |it: &SourceVolume| is_name(&it.name, VOLUME_NAME_BYTES_MAX) && check_size(it.size_bytes).is_ok();
         if volumes.len() > MIRROR_VOLUMES_MAX || volumes.contains_key(&0) || !volumes.values().all(is_valid) {
@@ -263,33 +294,44 @@ impl State {
                 )?;
             }
         }
-        self.check_size_limit(mirror, volumes)?;
-        for (key, source) in volumes {
-            // Quotas must count the volumes of the earlier iterations.
-            self.update_lookup();
-            match mirror.members.get(key).copied() {
-                Some(id) if source.size_bytes > self.volumes[&id].size_bytes => {
-                    let growth = self.plan_growth(id, source.size_bytes, false, unresponsive)?;
-                    self.grow(time_ms, id, growth);
-                }
-                Some(_) => {}
-                None => {
-                    check_count(
-                        mirror.members.len() + 1,
-                        MIRROR_MEMBERS_MAX,
-                        "current and retired volumes per mirror",
-                    )?;
-                    let create = self.follower_volume(mirror, *key, source, unresponsive)?;
-                    self.create_volume(time_ms, &create)?;
-                    self.join_mirror(time_ms, mirror, *key, self.names[&create.name]);
-                }
-            }
-            if !self.awaits_replacement(mirror, *key, volumes) {
-                self.follow_primary_identity(time_ms, mirror.members[key], source.identity);
-            }
-            self.check_space(mirror.members[key], SNAPSHOT_FREE_PERCENT_MIN)?;
-        }
         Ok(())
+    }
+
+    /// Creates or grows the member for the one of the peer's `volumes` that has `key`, and checks that a round can
+    /// write to it.
+    pub(super) fn provide_volume(
+        &mut self,
+        time_ms: u64,
+        mirror: &mut Mirror,
+        key: u64,
+        volumes: &BTreeMap<u64, SourceVolume>,
+        unresponsive: &[DeviceId],
+    ) -> Result<(), Refusal> {
+        let source = &volumes[&key];
+        self.check_size_limit(mirror, &BTreeMap::from([(key, source.clone())]))?;
+        // Quotas must count the volumes that this command has created.
+        self.update_lookup();
+        match mirror.members.get(&key).copied() {
+            Some(id) if source.size_bytes > self.volumes[&id].size_bytes => {
+                let growth = self.plan_growth(id, source.size_bytes, false, unresponsive)?;
+                self.grow(time_ms, id, growth);
+            }
+            Some(_) => {}
+            None => {
+                check_count(
+                    mirror.members.len() + 1,
+                    MIRROR_MEMBERS_MAX,
+                    "current and retired volumes per mirror",
+                )?;
+                let create = self.follower_volume(mirror, key, source, unresponsive)?;
+                self.create_volume(time_ms, &create)?;
+                self.join_mirror(time_ms, mirror, key, self.names[&create.name]);
+            }
+        }
+        if !self.awaits_replacement(mirror, key, volumes) {
+            self.follow_primary_identity(time_ms, mirror.members[&key], source.identity);
+        }
+        self.check_write_quorum(mirror.members[&key], unresponsive)
     }
 
     /// Returns whether the UUID of member `key` has passed to another of the peer's `volumes`, of which this side has
@@ -340,7 +382,7 @@ impl State {
             .or(inherited.filter(|_| source.is_encrypted));
         if source.is_encrypted && kek.is_none() {
             return Err(invalid(format!(
-                "the peer's volume `{}` is encrypted: give this side a key with --kek",
+                "the peer's volume `{}` is encrypted: give the follower a key with --kek (see `cairn mirror set`)",
                 source.name
             )));
         }
@@ -391,8 +433,9 @@ impl State {
             mirror.set_writing(false)?;
             let last_event = state.last_event();
             let copied = BTreeMap::from_iter(incoming.sizes.keys().map(|key| (*key, mirror.members[key])));
-            for (key, id) in &mirror.members {
-                state.finish_copy(time_ms, mirror, *id, incoming.sizes.get(key).copied());
+            let kept = state.point_to_keep(mirror, &incoming.skipped);
+            for key in mirror.members.keys() {
+                state.finish_copy(time_ms, mirror, *key, &incoming);
             }
             let mut point = Point {
                 id: incoming.id,
@@ -400,7 +443,12 @@ impl State {
                 ..Point::default()
             };
             state.take_last_point(&mut point, &copied, false)?;
-            copied.values().for_each(|id| state.member_mut(*id).revoke_round());
+            // The round may also have attached a member before it skipped it.
+            for (key, id) in &mirror.members {
+                if copied.contains_key(key) || incoming.skipped.contains_key(key) {
+                    state.member_mut(*id).revoke_round();
+                }
+            }
             if !state.planted.is(Planted::MirrorNamesKept) {
                 state.reassign_names(time_ms, mirror, &incoming.names)?;
             }
@@ -410,14 +458,19 @@ impl State {
                 incoming.generation > *generation && (incoming.taken_ms >= *since_ms || was_clock_set_back)
             });
             mirror.replicated = Some((point.id, point.taken_ms));
-            mirror.points = vec![point];
+            mirror.points = kept.into_iter().chain([point]).collect();
+            if !state.planted.is(Planted::MirrorSkipUnmarked) {
+                mirror.skipped = incoming.skipped;
+            }
             mirror.incoming = None;
             Ok(())
         })
     }
 
-    /// Gives member `id` its size in the new point (MR4), or retires it if the point lacks it (MR11).
-    fn finish_copy(&mut self, time_ms: u64, mirror: &Mirror, id: VolumeId, size_bytes: Option<u64>) {
+    /// Gives member `key` its size in the `incoming` point (MR4), or retires it if the point lacks it (MR11, MR18).
+    fn finish_copy(&mut self, time_ms: u64, mirror: &Mirror, key: u64, incoming: &IncomingPoint) {
+        let id = mirror.members[&key];
+        let size_bytes = incoming.sizes.get(&key).copied();
         if size_bytes.is_none() && self.planted.is(Planted::MirrorRetiredDropped) {
             self.member_mut(id).membership_mut().last = None;
         }
@@ -433,15 +486,13 @@ impl State {
             None if !was_retired => {
                 volume.membership_mut().fallback = None;
                 volume.revise_urgently();
-                self.log_volume_event(
-                    id,
-                    time_ms,
-                    EventDetails::MirrorRetired {
-                        mirror: mirror.name.clone(),
-                    },
-                );
             }
             _ => {}
+        }
+        let was_mirrored = !was_retired || mirror.skipped.contains_key(&key);
+        if was_mirrored && size_bytes.is_none() && !incoming.skipped.contains_key(&key) {
+            let mirror = mirror.name.clone();
+            self.log_volume_event(id, time_ms, EventDetails::MirrorRetired { mirror });
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Mirrors in the state machine. The model in `chaos` covers the interleavings of two sides.
 
+mod skipped;
+
 use cairn_api::limits::MIRROR_POINTS_MAX;
 use cairn_proto::identity::DiskIdentity;
 use cairn_proto::ids::{GroupId, GroupIndex};
@@ -120,6 +122,7 @@ impl Fixture {
             point: number.into(),
             age_ms: 0,
             volumes: volumes.collect(),
+            skipped: SkippedVolumes::new(),
             unresponsive: Vec::new(),
         }
     }
@@ -371,6 +374,7 @@ fn a_peer_can_neither_reach_other_volumes_nor_exceed_the_limits() {
         mirror: site.mirror().to_ref(),
         points: vec![1],
         committed: 0,
+        skipped: Default::default(),
     })
     .unwrap();
     site.begin_copy(3, &["x"]);

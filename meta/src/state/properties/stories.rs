@@ -132,8 +132,13 @@ pub(super) const STORIES: &[&[Step]] = stories! { |source|
     ]
     [
         CreateMirror { source: Some(source.draw("")), edits: Box::default() }, AdoptInterval { every_ms: 2 * DAY_MS },
-        SyncMirror, ClaimMirror, BeginPoint, SaveCursor, CommitPoint, TestMirror, FenceMirror,
-        PromoteMirror { force: false }, CloseTicket, PromoteMirror { force: false }, FinishSwitchover,
+        SyncMirror, ClaimMirror, BeginPoint, SaveCursor, SkipMember, CommitPoint, TestMirror,
+    ]
+    // A point that lacks a volume would rule a switchover out.
+    [
+        CreateMirror { source: Some(source.draw("")), edits: Box::default() }, ClaimMirror,
+        BeginPoint { skipped: [].into() }, CommitPoint, FenceMirror, PromoteMirror { force: false }, CloseTicket,
+        PromoteMirror { force: false }, FinishSwitchover,
     ]
     // Recoveries of the metadata.
     [

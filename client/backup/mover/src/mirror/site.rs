@@ -1,6 +1,7 @@
 //! The local cluster for one round, or for one connection of a peer. Both use one disk at a time, so only that one is
 //! open.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_api::Code;
+use cairn_api::internal::step_mirror_request::Step;
 use cairn_api::internal::{GetMirrorStateRequest, MirrorState, PointSnapshot, StepMirrorRequest, StepMirrorResponse};
 use cairn_backup::{Extents, async_trait};
 use cairn_client::driver::OpenError;
@@ -31,6 +33,8 @@ pub(super) struct ClusterSite<'a> {
     client: OnceCell<Arc<Client>>,
     open: Mutex<Option<Rc<OpenDisk>>>,
     started_at: Instant,
+    /// Whether the round has failed to copy a member.
+    pub(super) has_skipped: Cell<bool>,
 }
 
 enum SiteOwner<'a> {
@@ -68,6 +72,7 @@ impl<'a> ClusterSite<'a> {
             client: OnceCell::new(),
             open: Mutex::default(),
             started_at: Instant::now(),
+            has_skipped: Cell::default(),
         }
     }
 
@@ -185,6 +190,9 @@ impl Site for ClusterSite<'_> {
 
     async fn step(&self, request: StepMirrorRequest) -> Result<StepMirrorResponse> {
         self.pace(QUERIES_PER_CHANGE).await;
+        if matches!(request.step, Some(Step::SkipMember(_))) {
+            self.has_skipped.set(true);
+        }
         Ok(self
             .mover
             .meta

@@ -191,7 +191,7 @@ async fn run(
             .unwrap_or(Err(Error::new(Code::PeerUnreachable, message)))
             .map(Some)
     };
-    if result.is_err() {
+    if result.is_err() || site.has_skipped.get() {
         // The peer's mover may accept connections, but lack a key or be cut off from its own cluster.
         peer.preferred_address.store(address + 1, Ordering::Relaxed);
     }

@@ -32,6 +32,21 @@ struct Report {
     text: String,
 }
 
+impl Report {
+    /// Fails if the round for which the command has waited has skipped a volume.
+    fn unless_incomplete(self) -> Result<Report, Failure> {
+        let Mirror { name, skipped, .. } = &self.mirror;
+        let first = skipped.first().and_then(|it| it.reason.as_ref());
+        let Some(first) = first.filter(|_| !self.mirror.sync_pending) else {
+            return Ok(self);
+        };
+        let lines = String::from_iter(skipped.iter().map(|it| format!("\n  {}", it.describe())));
+        let message = format!("{}, but skipped:{lines}", self.text.trim_end());
+        let hint = format!("Each round tries again. Remove the cause, and run `cairn mirror sync {name}`.");
+        Err(Failure::new(Failure::of_job(name, first).kind, message).hint(hint))
+    }
+}
+
 pub(crate) fn run(global: &Global, command: &MirrorCommand) -> Result<(), Failure> {
     let meta = || meta_client(global);
     let report = match command {
@@ -109,7 +124,7 @@ async fn follow(meta: &MetaClient, args: &Follow) -> Result<Report, Failure> {
     let mirror = change(meta, "follow", name, None, call).await?;
     let mirror = watch::until(meta, mirror, Goal::NewPoint, args.wait.no_wait).await?;
     let text = format!("mirror {name} follows {peer}\n{}", text::copy_result(&mirror));
-    Ok(Report { mirror, text })
+    Report { mirror, text }.unless_incomplete()
 }
 
 async fn set(meta: &MetaClient, args: &Set) -> Result<Report, Failure> {
@@ -135,7 +150,7 @@ async fn sync(meta: &MetaClient, name: &str, wait: &WaitArgs) -> Result<Report, 
         .map_err(map_error(meta, "synchronize", name))?;
     let mirror = watch::until(meta, mirror, Goal::NewPoint, wait.no_wait).await?;
     let text = text::copy_result(&mirror);
-    Ok(Report { mirror, text })
+    Report { mirror, text }.unless_incomplete()
 }
 
 async fn add(meta: &MetaClient, Members { name, volumes }: &Members) -> Result<Report, Failure> {
@@ -167,7 +182,13 @@ async fn remove(meta: &MetaClient, Members { name, volumes }: &Members) -> Resul
         "removed {} from mirror {name}; no volume was deleted\n",
         volumes.join(", ")
     );
-    if mirror.role() == MirrorRole::Primary {
+    if mirror.role() == MirrorRole::Primary && mirror.volumes.is_empty() {
+        text += &format!(
+            "Cluster {} keeps its copies. To release them, run this command there. The mirror is empty: add a \
+             volume, or delete it in both clusters.\n",
+            mirror.peer
+        );
+    } else if mirror.role() == MirrorRole::Primary {
         text += &format!(
             "Cluster {} keeps its copies. To release them, run this command there after the next round.\n",
             mirror.peer
@@ -184,6 +205,9 @@ fn drill(global: &Global, name: &str, suffix: &str) -> Result<(), Failure> {
     };
     let doing = format!("clone the last point of mirror `{name}`");
     let made = super::call(global, &doing, async |meta| meta.test_mirror(request).await)?;
+    for it in &made.skipped {
+        output::print_stderr(format!("warning: the last point lacks {}", it.describe()));
+    }
     output::show(global.json, &Json(&made), || {
         format!(
             "created {} from the point of {} ago; the mirror continues\nAfter the drill, delete each clone with \

@@ -98,9 +98,10 @@ fn failover_effect(mirror: &Mirror) -> String {
             "The volumes keep their current contents.".to_string()
         }
         Some(point) => format!(
-            "The last point is from {}: all later writes in cluster {} will be missing.",
+            "The last point is from {}: all later writes in cluster {} will be missing.{}",
             text::point(point),
-            mirror.peer
+            mirror.peer,
+            text::gaps(mirror)
         ),
         None => "The age of the last point is unknown.".to_string(),
     }
@@ -162,7 +163,7 @@ pub(super) async fn demote(meta: &MetaClient, args: &Demote) -> Result<Report, F
             kept.join(" ")
         );
     }
-    Ok(Report { mirror, text })
+    Report { mirror, text }.unless_incomplete()
 }
 
 fn split_snapshots(mirror: &Mirror) -> Vec<String> {

@@ -85,6 +85,9 @@ pub(super) fn describe(mirror: &Mirror) -> String {
             table.row([name, &value]);
         }
     }
+    for it in &mirror.skipped {
+        table.row(["skipped", &it.describe()]);
+    }
     table.render() + &volumes(&mirror.volumes)
 }
 
@@ -133,15 +136,10 @@ pub(super) fn point(point: &MirrorPoint) -> String {
     format!("{} ({} ago)", utc(point.taken_unix_ms), ago(point.age_ms))
 }
 
-/// Lists the names of the members that are not retired.
+/// Lists the names of the members that are neither retired nor skipped by this side's last round.
 pub(super) fn members(mirror: &Mirror) -> String {
-    let names = Vec::from_iter(
-        mirror
-            .volumes
-            .iter()
-            .filter(|it| !it.retired)
-            .map(|it| it.name.as_str()),
-    );
+    let is_current = |it: &&MirrorVolume| !it.retired && (!it.skipped || mirror.takes_guests);
+    let names = Vec::from_iter(mirror.volumes.iter().filter(is_current).map(|it| it.name.as_str()));
     if names.is_empty() {
         "no volumes".to_string()
     } else {
@@ -158,4 +156,32 @@ pub(super) fn copy_result(mirror: &Mirror) -> String {
             mirror.name
         ),
     }
+}
+
+/// Describes what a follower's last point lacks, and what guests get instead. Each line begins with a line break.
+pub(super) fn gaps(mirror: &Mirror) -> String {
+    let skipped = mirror.skipped.iter().map(|it| match it.copy_unix_ms {
+        Some(ms) => format!(
+            "\nThe last point LACKS `{}`, which has its older contents of {}.",
+            it.name,
+            utc(ms)
+        ),
+        None => format!(
+            "\nThe last point LACKS `{}`, of which this cluster has no copy.",
+            it.name
+        ),
+    });
+    let retired = mirror.volumes.iter().filter(|it| it.retired);
+    let retired = retired.map(|it| format!("\nThe retired `{}` has older contents, and leaves the mirror.", it.name));
+    let mut text = String::from_iter(skipped.chain(retired));
+    if let Some(complete) = &mirror.complete_point {
+        let full_name = |it: &MirrorVolume| Some(format!("{}@{}", it.name, it.complete_snapshot.as_ref()?));
+        text += &format!(
+            "\nIf the volumes must match, return them to the point of {} before you start the guests:\n  cairn \
+             snapshot rollback {}",
+            point(complete),
+            Vec::from_iter(mirror.volumes.iter().filter_map(full_name)).join(" ")
+        );
+    }
+    text
 }

@@ -98,7 +98,7 @@ fn operations(mirror: &PeerMirror) -> [Operation; 5] {
         }),
         Operation::ReleasePoints(ReleasePointsRequest {
             points: vec![point],
-            committed: 0,
+            ..Default::default()
         }),
         Operation::TakePoint(Default::default()),
         Operation::MakeOffer(MakeOfferRequest {

@@ -9,6 +9,7 @@ mod recovery;
 mod refusals;
 mod rounds;
 mod settings;
+mod skipped;
 mod switchover;
 
 use std::time::Duration;

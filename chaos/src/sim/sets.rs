@@ -156,7 +156,8 @@ impl World {
         }
     }
 
-    /// Checks that each new run of the schedule in `state` has a job for every volume of the set.
+    /// Checks that each new run of the schedule in `state` has a job for every volume of the set, or is marked as
+    /// incomplete (rule VS7).
     pub(super) fn check_sets(&mut self, old: &State, state: &State) -> Result<(), Violation> {
         let labelled = state
             .volumes()
@@ -176,7 +177,14 @@ impl World {
             let is_new = self.sets.runs.insert(request);
             // A volume that has not got its label yet is backed up alone.
             let is_alone = volumes.len() == 1;
-            if is_new && (!is_alone || !volumes.is_disjoint(&self.sets.required)) {
+            let size = jobs[0].group_volumes as usize;
+            let is_whole = jobs.len() == size;
+            if is_new && !is_whole && (size < self.sets.required.len() || !volumes.is_subset(&members)) {
+                let message =
+                    format!("a run backs up {volumes:?} of the set {members:?}, and gives its size as {size}");
+                return Err(self.broken("an incomplete set counts its missing members", message));
+            }
+            if is_new && is_whole && (!is_alone || !volumes.is_disjoint(&self.sets.required)) {
                 if !volumes.is_superset(&self.sets.required) || !volumes.is_subset(&members) {
                     let message = format!("a run backs up {volumes:?} of the set {members:?}");
                     return Err(self.broken("a set is backed up entirely", message));
@@ -194,7 +202,7 @@ impl World {
             self.sets.queued_at.entry(jobs[0].spec.backup.clone()).or_insert(now);
             if jobs
                 .iter()
-                .all(|job| !is_alone && job.end.as_ref().is_some_and(|it| it.failure.is_none()))
+                .all(|job| is_whole && !is_alone && job.end.as_ref().is_some_and(|it| it.failure.is_none()))
             {
                 self.sets.succeeded.insert(jobs[0].spec.backup.clone());
             }

@@ -235,7 +235,8 @@ impl Leader {
         let mut commands = heal::decide(cx.state, observations, cx.now, &HealSettings::of(cx.state));
         commands.extend(ended_waits.map(Command::from));
         commands.extend(self.term.write_checks.take_due(cx.state).map(Command::from));
-        let queues = Queues::new(cx.state, &self.term.backups.movers);
+        let mut queues = Queues::new(cx.state, &self.term.backups.movers);
+        queues.unresponsive = self.known_unresponsive(cx.state, cx.now).unwrap_or_default();
         commands.extend(self.plan_retention(cx, &queues));
         commands.extend(
             self.term

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_api::Code;
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::planted::Planted;
 
 use super::movers::Movers;
@@ -25,6 +25,8 @@ use crate::state::{Refusal, State};
 pub struct Queues {
     stores: BTreeMap<String, Queue>,
     planted: Planted,
+    /// The devices that are known to be down. A set leaves out the members that need them (rule VS7).
+    pub(crate) unresponsive: Vec<DeviceId>,
 }
 
 #[derive(Debug, Default)]
@@ -100,6 +102,7 @@ impl Queues {
         Queues {
             stores: queues,
             planted: movers.planted(),
+            unresponsive: Vec::new(),
         }
     }
 
@@ -134,11 +137,7 @@ impl Queues {
                         .and_then(|it| it.failure.as_ref());
                     let pause_ms = BACKUP_RETRY_MS.min(schedule.every_ms);
                     let rests = failure.is_some_and(|(time_ms, _)| time_ms.abs_diff(now_ms) < pause_ms);
-                    let is_filling = state
-                        .volumes()
-                        .get(member)
-                        .is_some_and(|it| it.history.import.is_some());
-                    rests || is_filling || queue.volumes.contains(member)
+                    rests || queue.volumes.contains(member)
                 };
                 // Rule VS1: the members of a set share their periods.
                 let slot = |unix_ms| timing.period(members[0], unix_ms);

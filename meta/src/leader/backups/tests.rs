@@ -41,6 +41,8 @@ struct Leader {
     retention: Retention,
     snapshot_jobs: SnapshotJobs,
     unix_ms: u64,
+    /// Whether a scheduled snapshot may fail.
+    allows_failures: bool,
 }
 
 fn at(ms: u64) -> Time {
@@ -58,6 +60,7 @@ impl Leader {
             retention,
             snapshot_jobs,
             unix_ms,
+            allows_failures: false,
         };
         for number in 0..count {
             // With many groups the state stops checking itself after each command.
@@ -145,7 +148,7 @@ impl Leader {
             unix_ms: Some(self.unix_ms),
         };
         let mut plan = self.retention.plan(&moment, &mut self.snapshot_jobs);
-        assert!(plan.failures.is_empty(), "{plan:?}");
+        assert!(plan.failures.is_empty() || self.allows_failures, "{plan:?}");
         plan.commands
             .extend(queues.due_jobs(state, self.unix_ms).into_iter().map(Command::from));
         plan.commands

@@ -9,6 +9,7 @@ use cairn_proto::time::Time;
 
 use super::PlanInputs;
 use super::domains::DomainReads;
+use crate::leader::backups::due::DueBackup;
 use crate::leader::snapshot_jobs::{JobRequest, Progress, SnapshotJobs};
 use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX, VOLUMES_AT_ONCE_MAX};
 use crate::state::Refusal;
@@ -120,39 +121,80 @@ fn due(moment: &PlanInputs<'_>, id: VolumeId, volume: &Volume) -> Option<Result<
         .unix_ms
         .filter(|_| volume.trash.is_none() && volume.history.import.is_none())?;
     let request = RequestId(((u128::from(now_ms) << 64) | u128::from(Timing::hash(id))).to_be_bytes());
-    // Check backups first: in a large cluster a frequent snapshot is due on every scan and would starve them.
-    let ((name, details), set) = match moment.queues.due_backup(moment.state, id, now_ms) {
-        Some(backup) => {
-            let name = snapshot_name(&backup.order.store, request);
-            let details = SnapshotOptions {
-                freeze: backup.freeze,
-                job: Some(Box::new(backup.order)),
-                ..SnapshotOptions::default()
-            };
-            ((name, details), backup.set)
-        }
-        None => (due_snapshot(moment, id, volume, now_ms)?, None),
+    let snapshot = || {
+        let (name, details) = due_snapshot(moment, id, volume, now_ms)?;
+        let request = JobRequest::Snapshots {
+            names: vec![(id, name)],
+            details: SnapshotOptions { id: request, ..details },
+        };
+        Some(DueSnapshots {
+            request,
+            volumes: vec![id],
+            awaits_domain: false,
+        })
     };
-    if let Some(set) = set.as_ref().filter(|it| it.is_too_large) {
+    // Check backups first: in a large cluster a frequent snapshot is due on every scan and would starve them.
+    let backup = moment.queues.due_backup(moment.state, id, now_ms);
+    let due = match backup.map(|it| backup_snapshots(moment, id, request, it)) {
+        Some(Ok(due)) => due,
+        // A backup that is refused stays due, and must not starve the snapshots either.
+        Some(Err(why)) => match snapshot() {
+            Some(due) => due,
+            None => return Some(Err(why)),
+        },
+        None => snapshot()?,
+    };
+    let is_sure = !due.volumes.iter().any(|id| (moment.is_in_doubt)(*id));
+    is_sure.then_some(Ok(due))
+}
+
+/// Returns the snapshots for the `backup` that is due for volume `id`, or the reason why that volume can't take one.
+/// The other members of its set that can't are left out (rule VS7).
+fn backup_snapshots(
+    moment: &PlanInputs<'_>,
+    id: VolumeId,
+    request: RequestId,
+    backup: DueBackup,
+) -> Result<DueSnapshots, Refusal> {
+    let state = moment.state;
+    if let Some(set) = backup.set.as_ref().filter(|it| it.is_too_large) {
         let message = format!(
             "set `{}` has more than {VOLUMES_AT_ONCE_MAX} volumes: give --group-by a label that has a different value \
              for each VM",
             set.name
         );
-        return Some(Err(Refusal::new(Code::TooMany, message)));
+        return Err(Refusal::new(Code::TooMany, message));
     }
-    let awaits_domain = set.is_some();
-    let volumes = set.map_or(vec![id], |it| it.volumes);
-    let request = JobRequest::Snapshots {
-        names: volumes.iter().map(|id| (*id, name.clone())).collect(),
-        details: SnapshotOptions { id: request, ..details },
+    let name = snapshot_name(&backup.order.store, request);
+    let mut details = SnapshotOptions {
+        id: request,
+        freeze: backup.freeze,
+        job: Some(Box::new(backup.order)),
+        ..SnapshotOptions::default()
     };
-    let is_sure = !volumes.iter().any(|id| (moment.is_in_doubt)(*id));
-    is_sure.then_some(Ok(DueSnapshots {
-        request,
+    let check_snapshot = |id: VolumeId| state.check_snapshots(&[(id, name.clone())], &details);
+    let check_member = |id: VolumeId| {
+        check_snapshot(id)?;
+        state.check_write_quorum(id, &moment.queues.unresponsive)
+    };
+    check_snapshot(id)?;
+    let awaits_domain = backup.set.is_some();
+    let mut volumes = backup.set.map_or(vec![id], |it| it.volumes);
+    let mut refused = BTreeMap::from_iter(volumes.iter().filter_map(|id| Some((*id, check_member(*id).err()?))));
+    // If all members are unavailable, the request waits for their devices as any other does.
+    if refused.len() < volumes.len() {
+        if let Some(why) = refused.remove(&id) {
+            return Err(why);
+        }
+        volumes.retain(|id| !refused.contains_key(id));
+        details.omitted = refused.into_iter().map(|(id, why)| (id, why.into())).collect();
+    }
+    let names = volumes.iter().map(|id| (*id, name.clone())).collect();
+    Ok(DueSnapshots {
+        request: JobRequest::Snapshots { names, details },
         volumes,
         awaits_domain,
-    }))
+    })
 }
 
 fn due_snapshot(

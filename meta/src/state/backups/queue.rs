@@ -10,7 +10,7 @@ use crate::limits::{BACKUP_NAME_LEAD_MS, JOBS_PER_SHARE_MAX, MANUAL_JOBS_MAX, SE
 use crate::state::access::principals::check_name;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventDetails, JobName};
-use crate::state::history::{RequestId, Snapshot, utc_stamp};
+use crate::state::history::{RequestId, Snapshot, SnapshotOptions, utc_stamp};
 use crate::state::policy::tenants::check_volume_name;
 use crate::state::volumes::labels::check_text;
 use crate::state::{Outcome, Refusal, State};
@@ -164,10 +164,11 @@ impl State {
         &mut self,
         time_ms: u64,
         by: &str,
-        request: RequestId,
+        details: &SnapshotOptions,
         order: &JobSpec,
         snapshots: Vec<(VolumeId, Layer)>,
     ) {
+        let request = details.id;
         let set = snapshots.first().and_then(|(id, _)| self.set_of(*id, &order.schedule));
         // Rule VS1: all members of a set get a backup, or none.
         let is_skipped = snapshots
@@ -177,7 +178,8 @@ impl State {
                 .as_ref()
                 .is_none_or(|set| self.is_set_complete(set, &order.schedule));
         if let Some(set) = set.filter(|_| !is_skipped) {
-            self.open_set(request, set.name, snapshots.iter().map(|(id, _)| *id).collect());
+            let taken = snapshots.iter().map(|(id, _)| *id).collect();
+            self.open_set(request, set.name, taken, &details.omitted);
         }
         let mut jobs = Vec::new();
         for (id, layer) in snapshots {
@@ -234,7 +236,8 @@ impl State {
             // A name from a clock that was ahead must not date all later backups.
             .filter(|next_ms| next_ms.saturating_sub(time_ms) <= BACKUP_NAME_LEAD_MS)
             .fold(time_ms, u64::max);
-        let group_volumes = jobs.len() as u32;
+        // Rule VS7: the size of a set includes the members that it leaves out, so a restore finds it incomplete.
+        let group_volumes = self.sets.open.get(&request).map_or(jobs.len(), |it| it.volumes.len()) as u32;
         for (mut order, snapshot) in jobs {
             order.full |= self.needs_full_backup(&order);
             self.backups.last_job += 1;

@@ -364,7 +364,7 @@ impl State {
             }
         }
         if let Some(order) = &details.job {
-            self.queue_for_snapshots(time_ms, by, details.id, order, taken);
+            self.queue_for_snapshots(time_ms, by, details, order, taken);
         }
         Ok(Outcome::Done)
     }

@@ -9,7 +9,7 @@ use cairn_proto::planted::Planted;
 use super::{Domain, VolumeSet};
 use crate::state::backups::{Job, JobKind, JobResult};
 use crate::state::codec::record;
-use crate::state::history::RequestId;
+use crate::state::history::{OmittedVolumes, RequestId};
 use crate::state::model::State;
 
 record! {
@@ -21,7 +21,7 @@ record! {
         pub volumes: Vec<VolumeId>,
         /// The members whose job has not ended.
         pub pending: BTreeSet<VolumeId>,
-        /// Whether a job of the set has failed, or could not read all of its volume.
+        /// Whether a member has no job, or a job has failed or could not read all of its volume.
         pub has_gap: bool,
         /// The VM's domain at the time of the snapshots, if the members have one.
         pub domain: Option<Domain>,
@@ -79,16 +79,23 @@ impl State {
         (is_retry && history.complete != Some(history.latest)).then_some(history.latest)
     }
 
-    /// Records that the jobs of `request` back up `volumes` as the set `name`.
-    pub(in crate::state) fn open_set(&mut self, request: RequestId, name: String, volumes: Vec<VolumeId>) {
+    /// Records that the jobs of `request` back up the set `name`: the `taken` volumes, but not the `omitted` ones.
+    pub(in crate::state) fn open_set(
+        &mut self,
+        request: RequestId,
+        name: String,
+        taken: BTreeSet<VolumeId>,
+        omitted: &OmittedVolumes,
+    ) {
+        let volumes = Vec::from_iter(taken.iter().chain(omitted.keys()).copied());
         let keys = BTreeSet::from_iter(volumes.iter().filter_map(|id| self.domain_key(*id)));
         // A label may join the volumes of several domains. No XML describes such a set.
         let key = keys.first().filter(|_| keys.len() == 1);
         let set = OpenSet {
             name,
-            pending: volumes.iter().copied().collect(),
+            pending: taken,
             volumes,
-            has_gap: false,
+            has_gap: !omitted.is_empty(),
             domain: key.and_then(|key| self.sets.domains.get(key)).cloned(),
         };
         self.sets.open.insert(request, set);

@@ -22,6 +22,8 @@ struct Plan<'a> {
     restores: Vec<&'a StoredBackup>,
     /// The newest backups of the volumes that are restored from an older one.
     newer: Vec<&'a StoredBackup>,
+    /// The backups to restore whose VM has no complete set.
+    incomplete: Vec<&'a StoredBackup>,
     /// The series whose names belong to other volumes of this cluster.
     taken: Vec<&'a StoredBackup>,
     /// The series whose names a later volume of their cluster has reused.
@@ -159,6 +161,15 @@ fn plan<'a>(
     plan.replaced.extend(plan.taken.extract_if(.., is_replaced));
     let outdated = plan.restores.iter().filter(|it| last[&it.series].name != it.name);
     plan.newer = outdated.map(|it| last[&it.series]).collect();
+    let mut sizes = BTreeMap::<&str, u32>::new();
+    for id in backups.iter().filter_map(|it| it.consistency_group_id.as_deref()) {
+        *sizes.entry(id).or_default() += 1;
+    }
+    let is_incomplete = |it: &&StoredBackup| {
+        let size = sizes.get(it.consistency_group_id());
+        it.set.is_some() && size.is_some_and(|size| *size < it.consistency_group_volumes)
+    };
+    plan.incomplete = plan.restores.iter().copied().filter(is_incomplete).collect();
     Ok(plan)
 }
 
@@ -212,6 +223,14 @@ fn confirm(plan: &Plan<'_>, args: &Restore) -> Result<(), Failure> {
         output::print_stderr(format!(
             "warning: skipping the newer {}@{}: it is damaged, or not in a complete and undamaged set of its VM",
             it.volume, it.name
+        ));
+    }
+    for it in &plan.incomplete {
+        output::print_stderr(format!(
+            "warning: {}@{} is in an incomplete set of VM `{}`, whose other volumes are missing or from another time",
+            it.volume,
+            it.name,
+            it.set()
         ));
     }
     for it in &plan.schedules {
@@ -298,6 +317,10 @@ mod tests {
             times(&plan(&backups, &[], "new", None, &[], false).unwrap().restores),
             [1, 1]
         );
+        let incomplete =
+            |backups: &[StoredBackup]| times(&plan(backups, &[], "new", None, &[], false).unwrap().incomplete);
+        assert!(incomplete(&backups).is_empty());
+        assert_eq!(incomplete(&backups[..2]), [2], "no set has `b`");
     }
 
     #[test]

@@ -2,12 +2,13 @@
 
 use cairn_api::internal::DomainXml;
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{ExportId, Family, GuestName};
+use cairn_proto::ids::{ClientId, ExportId, Family, GuestName};
 
 use super::*;
 use crate::state::State;
 use crate::state::command::DeleteVolume;
 use crate::state::guests::CurrentGuest;
+use crate::state::history::Import;
 use crate::state::sets::{Domain, GroupBy, NoteDomain};
 use crate::state::tests::by_name;
 
@@ -98,6 +99,50 @@ fn an_incomplete_set_is_retried_entirely_and_the_last_complete_one_is_protected(
     assert_eq!(Vec::from_iter(superseded), [Some(second), None]);
     assert_eq!(leader.run_sets(0, 9), [[1, 2]]);
     assert_eq!(history(&leader).complete, Some(history(&leader).latest));
+}
+
+#[test]
+fn set_leaves_out_a_member_that_takes_no_snapshot_and_is_marked_as_incomplete() {
+    let mut leader = Leader::with_sets(2, 2, by_label());
+    let history = |leader: &Leader| leader.fixture.0.set_history(V, "hourly").unwrap().clone();
+    let set_import = |leader: &mut Leader, import| {
+        leader.fixture.0.volumes.get_mut(&VolumeId(2)).unwrap().history.import = import;
+    };
+    leader.run_sets(0, 9);
+    let first = history(&leader).latest;
+    leader.write();
+    let client = ClientId([1; 16]);
+    leader.apply(attach("v1", 1, false)).unwrap();
+    set_import(&mut leader, Some(Import { client, undo: None }));
+    leader.pass(HOUR);
+    let sizes = leader.fixture.0.backups.open.values().map(|job| job.group_volumes);
+    assert_eq!(Vec::from_iter(sizes), [2]);
+    assert_eq!(leader.run_sets(0, 9), [[1]]);
+    assert!(history(&leader).latest != first && history(&leader).complete == Some(first));
+    assert!(leader.run_sets(1000, 9).is_empty());
+
+    set_import(&mut leader, None);
+    leader.fixture.release(VolumeId(2), true);
+    assert_eq!(leader.run_sets(1000, 9), [[1, 2]]);
+    assert_eq!(history(&leader).complete, Some(history(&leader).latest));
+}
+
+#[test]
+fn backup_schedule_that_is_refused_does_not_stop_the_snapshot_schedule_of_its_volume() {
+    let count = VOLUMES_AT_ONCE_MAX + 1;
+    let mut leader = Leader::with_sets(count, count, by_label());
+    let schedule = Schedule {
+        every_ms: HOUR,
+        keep: 2,
+        ..Schedule::default()
+    };
+    let selector = Selector::All;
+    let schedules = [("local".into(), Some(ClusterSchedule { selector, schedule }))].into();
+    leader.apply(ChangeSchedules { schedules }).unwrap();
+    leader.allows_failures = true;
+    (0..4).for_each(|_| drop(leader.pass(0)));
+    assert_eq!(leader.fixture.0.volumes[&V].history.snapshots.len(), 1);
+    assert!(leader.retention.failing().any(|(id, _)| id == V));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod direct;
 mod jobs;
+mod renamed;
 mod restore_all;
 mod sets;
 mod text;
@@ -358,7 +359,10 @@ async fn find(
     wanted: &BackupName,
     as_of: Option<u64>,
 ) -> Result<BackupSelector, Failure> {
-    pick(&list(meta, place, &wanted.volume, as_of).await?, wanted).map(selector_of)
+    let listed = list(meta, place, &wanted.volume, as_of).await?;
+    let found = pick(&listed, wanted)?;
+    renamed::check(meta, place, &wanted.volume, found).await?;
+    Ok(selector_of(found))
 }
 
 fn selector_of(backup: &StoredBackup) -> BackupSelector {
@@ -460,6 +464,7 @@ async fn delete(meta: &MetaClient, args: &Delete) -> Result<Job, Failure> {
     let mut wanted = args.backup.clone();
     let lost = wanted.name.take_if(|name| name == cairn_api::names::LOST);
     let found = pick(&listed, &wanted)?;
+    renamed::check(meta, &args.place, volume, found).await?;
     let mut backup = selector_of(found);
     let mut subject = format!("backup {volume}@{}", found.name);
     if let Some(name) = lost {

@@ -274,3 +274,22 @@ fn restore_under_the_old_name_in_another_cluster_keeps_the_serial() {
     ends(second, 0, "backup restore db@latest db --store shared");
     assert_eq!(guest_serial(second, "db"), guest_serial(first, "db"));
 }
+
+/// ID6
+#[test]
+fn backup_of_a_renamed_volume_is_not_taken_for_that_of_its_successor() {
+    let dev = &start();
+    let [old, new] = ["db", "v"].map(|name| create(dev, name));
+    ends(dev, 0, "backup create db v");
+    let [of_old, of_new] =
+        ["db", "v"].map(|name| backups(dev, "local", name)[0]["series"].as_str().unwrap().to_string());
+    run_all(dev, &["volume rename db db-old --force", "volume rename v db --force"]);
+    says(dev, 2, "backup restore db@latest r", "now called `db-old`");
+    says(dev, 2, "backup restore db@latest r", &of_new);
+    says(dev, 2, "backup delete db --all --yes", &of_old);
+    says(dev, 0, &format!("backup list --series {of_new}"), "v@");
+    ends(dev, 0, &format!("backup restore db@latest r --series {of_old}"));
+    assert_restored(dev, "r", &old);
+    ends(dev, 0, "backup restore v@latest s");
+    assert_restored(dev, "s", &new);
+}

@@ -371,6 +371,7 @@ pub fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
             .clone()
             .map(|model::VolumeKey { kek, wrapped }| admin::VolumeKey { kek, wrapped }),
         former_keys: Vec::new(),
+        protection: Vec::new(),
         layer: volume.layer.0,
         origin: volume.history.origin.map(admin::CloneOrigin::from),
         flatten: volume.history.flatten,

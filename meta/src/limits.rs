@@ -296,6 +296,13 @@ pub const MIRROR_PACE_MS: u64 = 5000;
 pub const MIRROR_CHURN_EVENTS_MAX: u64 = 512;
 /// Interval at which a peer's points may cause further events.
 pub const MIRROR_CHURN_PACE_MS: u64 = 120_000;
+/// Maximum total length in bytes of the keys and values of the labels that a mirror copies for one volume. Those of all
+/// members must fit into one command.
+pub const MIRROR_LABEL_BYTES_MAX: usize = 4096;
+/// Number of names, and of UUIDs, that a mirror remembers of its former members.
+pub const MIRROR_VACANCIES_MAX: usize = 128;
+/// Maximum number of sentences in which a dry run describes the protection that would end.
+pub const ENDINGS_NAMED_MAX: usize = 8;
 /// Number of mirrors whose devices the leader checks for free space each second.
 pub const MIRROR_SPACE_CHECKS_MAX: usize = 8;
 /// Maximum number of pending queries that list one backup store: in total, and per principal.

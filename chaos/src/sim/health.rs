@@ -198,6 +198,12 @@ impl World {
                 .volumes()
                 .values()
                 .any(|it| it.replicas < cairn_meta::limits::DEFAULT_REPLICAS || it.replica_change.is_some()),
+            // The seed may leave a clone with more replicas than one of its origins.
+            ProtectionLacking => state.names().get(subject).is_some_and(|id| {
+                let wanted = state.volumes()[id].target_redundancy().replicas;
+                let mut origins = state.origins_of(*id).into_iter().map(|it| &state.volumes()[&it.volume]);
+                origins.any(|it| it.replicas.min(it.target_redundancy().replicas) < wanted)
+            }),
             // The seed may end before the operator has upgraded every process.
             VersionsMixed => self.options.upgrade,
             // A metadata recovery may have dropped a volume's schedules, or an increase of its replicas (rule M13).

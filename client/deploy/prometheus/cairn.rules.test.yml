@@ -266,6 +266,19 @@ tests:
               runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#backup-unscheduled
   - interval: 1m
     input_series:
+      - {series: 'cairn_meta_problem{job="cairn",code="protection-lacking"}', values: 0 1x1 0}
+    alert_rule_test:
+      - {alertname: CairnProtectionLacking, eval_time: 1m}
+      - {alertname: CairnProtectionLacking, eval_time: 3m}
+      - alertname: CairnProtectionLacking
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: cairn, code: protection-lacking, severity: warning}
+            exp_annotations:
+              summary: A volume has less protection than is requested for it
+              runbook_url: http://127.0.0.1:7480/guide?name=troubleshooting#protection-lacking
+  - interval: 1m
+    input_series:
       - {series: 'cairn_meta_problem{job="cairn",code="backup-damaged"}', values: 0 1x1 0}
     alert_rule_test:
       - {alertname: CairnBackupDamaged, eval_time: 1m}

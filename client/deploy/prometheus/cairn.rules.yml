@@ -138,6 +138,13 @@ groups:
         annotations:
           summary: A volume had scheduled backups, and has no backup schedule now
           runbook_url: *runbook
+      - alert: CairnProtectionLacking
+        expr: max by (job, code, subject) (cairn_meta_problem{code="protection-lacking"}) > 0
+        for: 1m
+        labels: {code: protection-lacking, severity: warning}
+        annotations:
+          summary: A volume has less protection than is requested for it
+          runbook_url: *runbook
       - alert: CairnBackupDamaged
         expr: max by (job, code, subject) (cairn_meta_problem{code="backup-damaged"}) > 0
         for: 1m

@@ -350,7 +350,7 @@ my sub activate_writable {
         }
     }
     if (defined($family) && $family ne ($saved_family // '')) {
-        on_cluster($scfg, 'volume', 'set', $disk->{volume}, "--label=$FAMILY_LABEL=$family");
+        on_cluster($scfg, 'volume', 'set', $disk->{volume}, "--label=$FAMILY_LABEL=$family", '--yes');
     }
     return !$kept;
 }

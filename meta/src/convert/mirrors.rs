@@ -104,6 +104,7 @@ impl State {
                     age_ms: point.age_ms,
                     volumes: source_volumes(&point.volumes)?,
                     skipped: skipped_volumes(&point.skipped)?,
+                    policy: point.policy.map(|it| Box::new(it.into())),
                     unresponsive: Vec::new(),
                 }),
                 Step::SaveCursor(point) => {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cairn_api::admin::Problem;
 use cairn_api::names::KEY_DAMAGE;
 use cairn_api::{Code, ProblemCode};
+use cairn_proto::ids::VolumeId;
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::leader::ClusterView;
@@ -21,9 +22,7 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
     let watch = cluster.leader.backups();
     let mut found = BTreeMap::<(&str, &str), Problem>::new();
     let mut report = |code: ProblemCode, store: &'a str, volume: &str, message: &dyn Fn() -> String| {
-        let is_served = || watch.movers.serves_store(store) || cluster.state.is_store_in_maintenance(store);
-        let is_true = code != ProblemCode::NoMover || (cluster.knows_movers() && !is_served());
-        if is_true && access.permits(Rpc::ListSeries, tenant_of(volume), false) {
+        if is_certain(cluster, code, store) && access.permits(Rpc::ListSeries, tenant_of(volume), false) {
             let new = || Problem::new(code, message()).about(store).with_extent(0);
             found.entry((code.as_str(), store)).or_insert_with(new).extent += 1;
         }
@@ -111,6 +110,25 @@ pub(super) fn check<'a>(cluster: &'a ClusterView<'_>, access: &Access) -> Vec<Pr
         problem
     });
     counted.collect()
+}
+
+/// Returns the problems that [`check`] counts for the backups of volume `id`.
+pub(super) fn of_volume(cluster: &ClusterView<'_>, id: VolumeId) -> Vec<Problem> {
+    let findings = cluster.leader.backups().survey.of(id).iter();
+    let problems = findings.flat_map(|finding| {
+        let series = cluster.state.backups.series_in(&finding.store, id);
+        let codes = finding.problems.iter();
+        let codes = codes.filter(|code| is_certain(cluster, **code, &finding.store));
+        codes.map(move |code| Problem::new(*code, describe(*code, finding, series)))
+    });
+    problems.collect()
+}
+
+/// Returns false for `no-mover` while a mover of `store` may have yet to report, or is in maintenance.
+fn is_certain(cluster: &ClusterView<'_>, code: ProblemCode, store: &str) -> bool {
+    let movers = &cluster.leader.backups().movers;
+    let is_served = || movers.serves_store(store) || cluster.state.is_store_in_maintenance(store);
+    code != ProblemCode::NoMover || (cluster.knows_movers() && !is_served())
 }
 
 fn nearly_full_message(store: &str, usage: &StoreUsage) -> String {

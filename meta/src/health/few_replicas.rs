@@ -35,12 +35,23 @@ pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> 
             if problems.len() >= UNHEALTHY_MAX {
                 return problems;
             }
-            if volume.replicas < possible && volume.target_redundancy().replicas <= volume.replicas {
-                problems.push(too_few(state, id, expected, possible));
-            }
+            problems.extend(too_few(state, id, expected, possible));
         }
     }
     problems
+}
+
+/// Returns the notice that [`check`] has for volume `id`.
+pub(super) fn of_volume(state: &State, id: VolumeId) -> Option<Problem> {
+    let volume = &state.volumes()[&id];
+    being_raised(state, id).or_else(|| {
+        let expected = match volume.profile.as_str() {
+            "" => DEFAULT_REPLICAS,
+            profile => state.settings().profiles.get(profile)?.replicas,
+        };
+        let possible = (volume.replicas < expected).then(|| count_domains(state, state.spread_of(volume), expected))?;
+        too_few(state, id, expected, possible)
+    })
 }
 
 fn being_raised(state: &State, id: VolumeId) -> Option<Problem> {
@@ -55,8 +66,11 @@ fn being_raised(state: &State, id: VolumeId) -> Option<Problem> {
     is_raised.then(|| Problem::new(ProblemCode::FewReplicas, message).about(name))
 }
 
-fn too_few(state: &State, id: VolumeId, expected: u8, possible: u8) -> Problem {
+fn too_few(state: &State, id: VolumeId, expected: u8, possible: u8) -> Option<Problem> {
     let volume = &state.volumes()[&id];
+    if volume.replicas >= possible || volume.target_redundancy().replicas > volume.replicas {
+        return None;
+    }
     let name = &volume.name;
     let standard = match volume.profile.as_str() {
         "" => "the cluster's default".to_string(),
@@ -67,7 +81,7 @@ fn too_few(state: &State, id: VolumeId, expected: u8, possible: u8) -> Problem {
          {possible}`, or give it a profile with fewer replicas",
         volume.replicas
     );
-    Problem::new(ProblemCode::FewReplicas, message).about(name)
+    Some(Problem::new(ProblemCode::FewReplicas, message).about(name))
 }
 
 /// Counts the failure domains that have a device which may get new replicas, up to `limit`.

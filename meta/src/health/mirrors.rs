@@ -13,22 +13,24 @@ use crate::state::mirrors::{Mirror, MirrorRole};
 
 /// Returns the problems of the mirrors that the caller may see.
 pub(super) fn check(cluster: &ClusterView<'_>, access: &Access) -> Vec<Problem> {
-    let now_ms = cluster.clocks().stamp_ms();
     let mirrors = cluster
         .state
         .mirrors()
         .values()
         .filter(|_| !cluster.state.is_recovering());
     let visible = mirrors.filter(|it| access.permits(Rpc::ListMirrors, &it.tenant, false));
-    let problems = visible.flat_map(|mirror| {
-        let found = [
-            roles(cluster, mirror),
-            failing(cluster, mirror).or_else(|| incomplete(cluster, mirror)),
-            late(mirror, now_ms),
-        ];
-        found.into_iter().flatten().map(|problem| problem.about(&mirror.name))
-    });
-    problems.collect()
+    visible.flat_map(|mirror| of_mirror(cluster, mirror)).collect()
+}
+
+/// Returns the problems of `mirror`.
+pub(super) fn of_mirror(cluster: &ClusterView<'_>, mirror: &Mirror) -> Vec<Problem> {
+    let now_ms = cluster.clocks().stamp_ms();
+    let found = [
+        roles(cluster, mirror),
+        failing(cluster, mirror).or_else(|| incomplete(cluster, mirror)),
+        late(mirror, now_ms),
+    ];
+    found.into_iter().flatten().map(|it| it.about(&mirror.name)).collect()
 }
 
 fn roles(cluster: &ClusterView<'_>, mirror: &Mirror) -> Option<Problem> {

@@ -22,6 +22,7 @@ mod nodes;
 mod paths;
 pub(crate) mod problem_gauges;
 pub(crate) mod progress;
+pub mod protection;
 pub(crate) mod rebuild_estimate;
 mod rebuild_outlook;
 mod receivers;
@@ -201,6 +202,7 @@ fn survey(cluster: &ClusterView<'_>, access: &Access) -> ClusterStatus {
     problems.extend(volumes::failing_schedules(cluster, access));
     problems.extend(volumes::unfinished(cluster, access));
     problems.extend(few_replicas::check(cluster, access));
+    problems.extend(protection::check(cluster, access));
     problems.extend(backups::check(cluster, access));
     problems.extend(mirrors::check(cluster, access));
     problems.extend(tenants::check(cluster, access));

@@ -181,7 +181,7 @@ fn relearn_time(cluster: &ClusterView<'_>, code: &str) -> Duration {
     let (from_reports, from_surveys) = PROBLEM_RELEARN_MS;
     Duration::from_millis(match ProblemCode::parse(code) {
         Some(DeviceSlow | VolumeSlow) => cluster.state.settings().slow_after_ms.saturating_add(from_surveys),
-        Some(MetaSlow | ReplicasMisplaced | ScheduleFailing | TenantFull) => from_surveys,
+        Some(MetaSlow | ReplicasMisplaced | ScheduleFailing | TenantFull | ProtectionLacking) => from_surveys,
         Some(StoreFull | BackupLate | BackupFailing | BackupDamaged | NoMover) => from_surveys,
         Some(VolumeUnfinished | AttachmentUnknown | PathFailing | CopyStalled) => from_surveys,
         Some(ServiceImpaired | ServiceFallback) => from_reports + IMPAIRMENT_INTERVAL_MAX.as_millis() as u64,

@@ -29,6 +29,7 @@ mod properties;
 pub mod protection;
 pub mod recovery;
 pub mod replicas;
+pub mod safeguards;
 pub mod samples;
 pub mod schedules;
 pub mod sets;
@@ -174,9 +175,11 @@ impl State {
     fn follow_up(&mut self, logged: &Logged, before: &BeforeChange, mut outcome: Option<&mut Outcome>) {
         if outcome.is_some() {
             self.follow_joining_level(&logged.command);
+            self.follow_flattenings(logged.time_ms, &before.volumes);
             self.follow_locks(logged, &before.volumes);
         }
         self.follow_identities(logged.time_ms, &before.volumes, &before.targets, outcome.as_deref_mut());
+        self.follow_replacements(logged.time_ms, &before.volumes, outcome.as_deref_mut());
         self.follow_admissions(&before.principals, logged);
         self.follow_guests(&before.volumes, &logged.command);
         if let Some(Outcome::Volume(id, _)) = outcome {

@@ -12,6 +12,12 @@ pub const LATEST: &str = "latest";
 pub const LOST: &str = "lost";
 /// Key and value of the label which says that a volume needs no scheduled backups.
 pub const NO_BACKUP_LABEL: (&str, &str) = ("cairn/backup", "none");
+/// Key and value of the label which says that a volume needs no scheduled snapshots.
+pub const NO_SNAPSHOTS_LABEL: (&str, &str) = ("cairn/snapshots", "none");
+/// Key and value of the label which says that the scheduled snapshots of a volume need no locks.
+pub const NO_LOCKS_LABEL: (&str, &str) = ("cairn/locks", "none");
+/// In the message of a successful dry run, precedes the description of the protection that the request would end.
+pub const PROTECTION_ENDS: &str = "; protection would end: ";
 
 /// Returns the full name for a new or renamed volume: `tenant/name`, unless `name` already contains a `/` or `tenant`
 /// is empty.

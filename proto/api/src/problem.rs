@@ -87,6 +87,7 @@ problems! {
     CopyStalled = "copy-stalled": Warning,
     VolumesDamaged = "volumes-damaged": Warning,
     FewReplicas = "few-replicas": Notice,
+    ProtectionLacking = "protection-lacking": Warning,
     RepairWorkerAtWork = "repair-worker-at-work": Notice,
     ExportDown = "export-down": Critical,
     NvmePathMissing = "nvme-path-missing": Critical,

@@ -96,6 +96,39 @@ async fn run_confirmed<T>(
         .map_err(failed)
 }
 
+/// Checks `request` with a dry run, and asks `prompt`, together with the protection of volumes that the request would
+/// end. Without a `prompt`, it asks only if some would end. With `yes`, it prints what ends as a warning.
+async fn announce<T>(
+    meta: &MetaClient,
+    doing: &str,
+    (prompt, yes): (Option<&str>, bool),
+    request: &impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
+) -> Result<(), Failure> {
+    let ending = cairn_ops::volumes::retry_while_in_use(async || meta.preview(request).await)
+        .await
+        .map_err(|error| cairn_ops::volumes::failed(meta, doing.to_string(), &error))?;
+    match (ending, prompt) {
+        (Some(ending), _) if yes => crate::output::print_stderr(format!("warning: {ending}")),
+        (Some(ending), _) => crate::output::confirm(&format!("{ending} {}", prompt.unwrap_or("Continue?")), false)?,
+        (None, Some(prompt)) => crate::output::confirm(prompt, yes)?,
+        (None, None) => {}
+    }
+    Ok(())
+}
+
+/// Like `run_confirmed`, for a request that may end some protection of a volume, which the prompt then names.
+async fn run_announced<T>(
+    meta: &MetaClient,
+    doing: &str,
+    (prompt, yes): (&str, bool),
+    request: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
+) -> Result<T, Failure> {
+    announce(meta, doing, (Some(prompt), yes), &request).await?;
+    cairn_ops::volumes::retry_while_in_use(async || request(meta).await)
+        .await
+        .map_err(|error| cairn_ops::volumes::failed(meta, doing.to_string(), &error))
+}
+
 /// Blocking version of `run_confirmed`: prompts the user for confirmation, then runs the destructive request `request`.
 fn call_confirmed<T>(
     global: &Global,

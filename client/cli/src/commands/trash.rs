@@ -11,7 +11,7 @@ use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{block_on, run_confirmed, size_if_known, utc};
+use super::{block_on, run_announced, run_confirmed, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table};
@@ -134,7 +134,7 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
     let selector = || VolumeSelector::id(volume.id);
     let force = args.force;
     let doing = format!("delete volume `{name}`");
-    let response = run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| match args.now {
+    let response = run_announced(meta, &doing, (&prompt, args.yes), async |meta| match args.now {
         true => {
             meta.delete_volume(admin::DeleteVolumeRequest {
                 volume: selector(),
@@ -256,7 +256,11 @@ async fn restore(
             other => other,
         },
     )?;
-    let text = format!("restored volume {}\n", volume.name);
+    let rejoined = volume
+        .mirror
+        .as_ref()
+        .map(|it| format!(", which has rejoined mirror {it}"));
+    let text = format!("restored volume {}{}\n", volume.name, rejoined.unwrap_or_default());
     output::show(global.json, &Json(&volume), || text)
 }
 

@@ -24,7 +24,7 @@ use super::nvme::{self, allow, deny};
 use super::recover::{self, AdoptVolume};
 use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
 use super::trash::{self, DeleteVolume};
-use super::{ago, block_on, health, label, owner, since, size_if_known};
+use super::{ago, announce, block_on, health, label, owner, since, size_if_known};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table, count};
@@ -340,7 +340,8 @@ pub(crate) struct SetVolume {
     /// --replicas or --profile: exceed the overcommit limit if necessary. With --serial: change it although the volume is in use
     #[arg(long, requires = "forcible")]
     pub(crate) force: bool,
-    /// Do not ask if a schedule then deletes existing snapshots or backups
+    /// Do not ask if the change ends a schedule of the volume, leaves its clones with fewer replicas, or lets a
+    /// schedule delete existing snapshots or backups
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -791,6 +792,16 @@ fn facts(volume: &Volume) -> Table {
             table.row(["late writes", &format!("{}. {}", late.message, late.remedy)]);
         }
     }
+    for Safeguard {
+        requested, shortfalls, ..
+    } in &volume.protection
+    {
+        let verdict = if shortfalls.is_empty() { "met" } else { "NOT MET" };
+        table.row(["protection", &format!("{requested}: {verdict}")]);
+        for Shortfall { code, message } in shortfalls {
+            table.row(["shortfall", &format!("{message} ({code})")]);
+        }
+    }
     table
 }
 
@@ -917,24 +928,27 @@ fn update_request(args: &SetVolume) -> UpdateVolumeRequest {
     }
 }
 
-/// Sends `request`, and asks first if its labels bring the volume under a schedule that deletes something.
-async fn update_confirmed(
-    meta: &MetaClient,
-    args: &SetVolume,
-    request: UpdateVolumeRequest,
-) -> Result<Volume, Failure> {
-    let send = async |confirm_deletion| {
-        let request = UpdateVolumeRequest {
-            confirm_deletion,
-            ..request.clone()
-        };
-        cairn_ops::volumes::retry_while_in_use(async || meta.update_volume(request.clone()).await).await
+/// Sends the `request` for `args`. Asks first if it ends some protection, or if its labels bring the volume under a
+/// schedule that deletes something.
+async fn send_update(meta: &MetaClient, args: &SetVolume, request: UpdateVolumeRequest) -> Result<Volume, Failure> {
+    let doing = format!("change volume `{}`", args.name);
+    let request = |confirm_deletion| UpdateVolumeRequest {
+        confirm_deletion,
+        ..request.clone()
     };
-    super::confirm_deletion(meta, &format!("change volume `{}`", args.name), args.yes, send).await
+    let has_labels = !args.labels.is_empty() || !args.remove_labels.is_empty();
+    if has_labels || args.replicas.is_some() || args.profile.is_some() {
+        let dry_run = async |meta: &MetaClient| meta.update_volume(request(true)).await;
+        announce(meta, &doing, (None, args.yes), &dry_run).await?;
+    }
+    let send = async |is_confirmed| {
+        cairn_ops::volumes::retry_while_in_use(async || meta.update_volume(request(is_confirmed)).await).await
+    };
+    super::confirm_deletion(meta, &doing, args.yes, send).await
 }
 
 async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
-    let volume = update_confirmed(meta, args, update_request(args)).await?;
+    let volume = send_update(meta, args, update_request(args)).await?;
     output::show(global.json, &Json(&volume), || facts(&volume).render())
 }
 
@@ -951,7 +965,7 @@ async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failu
         ..Default::default()
     };
     let is_only_change = request == only_sharing;
-    let volume = update_confirmed(&ops.meta, args, request).await?;
+    let volume = send_update(&ops.meta, args, request).await?;
     let now = if volume.shared {
         "shared"
     } else {
@@ -1103,7 +1117,7 @@ mod tests {
 
     #[test]
     fn volume_json_has_stable_keys() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules serial shared size_before_import size_bytes stored_bytes tcp_takeover tcp_without_id tenant trashed_unix_ms used_bytes uuid write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm compaction compression coverage created_unix_ms description effective_compression effective_on_full failure_domain first_groups flatten follower former_keys generation group_bytes group_count guest guest_keeps_size guest_turn health id importing key labels layer limits locked_until_unix_ms medium mirror name nvme on_full origin own_limits placement profile protection purge_unix_ms replica_change replicas replicas_missing retained round_client_id schedules serial shared size_before_import size_bytes stored_bytes tcp_takeover tcp_without_id tenant trashed_unix_ms used_bytes uuid write_quorum");
     }
 
     #[test]

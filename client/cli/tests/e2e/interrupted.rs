@@ -169,7 +169,7 @@ fn begin_copies(dev: &Dev) -> Guarded {
     ask(dev, "volume clone source@s flat");
     ask(dev, "volume flatten flat --no-wait");
     ask(dev, "volume copy source@s copy --no-wait");
-    ask(dev, "volume set source --replicas 2");
+    ask(dev, "volume set source --replicas 2 --yes");
     let copier = spawn(dev, "volume copy source@s secret --encrypt");
     for name in ["flat", "copy"] {
         await_volume(dev, name, |it| {

@@ -206,3 +206,19 @@ fn a_lock_cancels_a_pending_replica_count_reduction() {
     region.write_all(&mut nbd).unwrap();
     wait_replicas(&dev, "kept", 3);
 }
+
+#[test]
+fn clone_is_reported_while_its_origin_has_fewer_replicas() {
+    let dev = start(&["demo:8M"]);
+    ends(&dev, 0, "snapshot create demo@s");
+    ends(&dev, 0, "volume clone demo@s vm");
+    says(&dev, 0, "volume show vm", "3 replicas: met");
+    says(&dev, 6, "volume set demo --replicas 1", "will have only 1 replica");
+    says(&dev, 0, "volume set demo --replicas 1 --yes", "warning:");
+    says(&dev, 0, "volume show vm", "3 replicas: NOT MET");
+    let shown = json(&dev, &["volume", "show", "vm"]);
+    assert_eq!(shown["protection"][0]["shortfalls"][0]["code"], "protection-lacking");
+    let problem = Runbook::of(&dev).sees("protection-lacking");
+    assert_eq!(problem.subject(), "vm");
+    problem.follow(|| ());
+}

@@ -168,13 +168,13 @@ const ALL: &[Action] = &[
         id: "replicas", label: "Set replicas", call: "UpdateVolume", redirect_to: "volume",
         about: "Guests keep running while replicas are added or removed. The write quorum changes with the number. \
              With fewer replicas, fewer failures lose the data.",
-        command: "volume set {on} --replicas {replicas}", fields: &[("replicas", "Replicas", "3")],
+        command: "volume set {on} --replicas {replicas} --yes", fields: &[("replicas", "Replicas", "3")],
         danger: Danger::High, preview: Preview::Volume, bulk: Bulk::Separately,
     },
     Action {
         id: "profile", label: "Set profile", call: "UpdateVolume", redirect_to: "volume",
         about: "Replicas are added, removed and moved in the background until they match the profile.",
-        command: "volume set {on} --profile {profile}", fields: &[("profile", "Profile", "fast")],
+        command: "volume set {on} --profile {profile} --yes", fields: &[("profile", "Profile", "fast")],
         danger: Danger::High, preview: Preview::Volume, bulk: Bulk::Separately,
     },
     Action {

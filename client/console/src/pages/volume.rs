@@ -48,7 +48,8 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
             about,
             html! {
                 @if !volume.follower { @for id in ["snapshot", "back-up", "resize"] { (button(visit, id, name)) } }
-                @for id in ["limit", "label"] { (button(visit, id, name)) }
+                (button(visit, "limit", name))
+                @if !volume.follower { (button(visit, "label", name)) }
                 @let allow = volume.tcp_takeover().to_string();
                 (button_with(visit, "tcp-takeover", "TCP takeover", name, &[("allow", &allow)]))
                 @if volume.guest.is_some() || volume.nvme.is_some() { (button(visit, "evict", name)) }
@@ -87,6 +88,7 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
                 (events::recent(&recent, name))
             }
             div.stack {
+                (card("Protection", "", protection(&volume.protection)))
                 (card("Details", detail_buttons(visit, &volume), details(&volume)))
                 @if let Some(it) = &volume.placement {
                     (card("Replicas", replica_buttons(visit, &volume), replicas(it)))
@@ -95,6 +97,14 @@ pub(super) async fn page(visit: &PageContext<'_>) -> Result<Page, Failure> {
         }
     };
     Ok(Page::new("Volumes", name, body))
+}
+
+fn protection(safeguards: &[Safeguard]) -> Html {
+    let rows = html! { @for it in safeguards { tr {
+        td { (prose(&it.requested)) @for shortfall in &it.shortfalls { p.note { (prose(&shortfall.message)) } } }
+        td.num { @if it.shortfalls.is_empty() { (badge("good", "met")) } @else { (badge("warn", "not met")) } }
+    } } };
+    table(&["Requested", ">State"], "", rows)
 }
 
 fn detail_buttons(visit: &PageContext<'_>, volume: &Volume) -> Html {

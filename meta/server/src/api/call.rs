@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use cairn_api::admin::VolumeSelector;
 use cairn_api::client::{card_from_metadata, code_of, level_from_metadata};
+use cairn_api::names::PROTECTION_ENDS;
 use cairn_api::{CHECK_KEY, Code, REVOKED_KEY};
 use cairn_meta::convert;
 use cairn_meta::leader::{ClusterView, Context, Leader};
@@ -44,6 +45,7 @@ const CHECKABLE: &[Rpc] = &[
     Rpc::FinishUpgrade,
     Rpc::EvictVolume,
     Rpc::DenyHost,
+    Rpc::UpdateVolume,
     Rpc::TrashVolume,
     Rpc::DeleteVolume,
     Rpc::PurgeVolume,
@@ -390,8 +392,14 @@ impl Call {
                 let time_ms = leader.view(cx).clocks().stamp_ms();
                 // Apply the real command to a copy of the state, so that a dry run cannot disagree with the real
                 // request.
-                cx.state.clone().apply(&Logged { time_ms, by, command })?;
-                Err(dry_run_status())
+                let mut changed = cx.state.clone();
+                changed.apply(&Logged { time_ms, by, command })?;
+                let mut checked = dry_run_status();
+                let ended = changed.ended_protection(cx.state, |it| access.permits_volume(Rpc::GetVolume, it, false));
+                if let Some(sentences) = ended {
+                    checked.message = format!("{}{PROTECTION_ENDS}{sentences}", checked.message);
+                }
+                Err(checked)
             }));
         }
         Box::pin(async move {

@@ -293,6 +293,7 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
             volume.placement = Some(to_placement(cluster, id));
         }
         if request.details {
+            volume.protection = health::protection::of_volume(cluster, access, id);
             volume.former_keys = cluster.state.former_keys(id).iter().rev().map(to_former_key).collect();
         }
         if let Some(origin) = volume.origin.as_mut().filter(|_| request.details) {

@@ -13,6 +13,7 @@ mod hosts;
 mod mirrors;
 mod nodes;
 mod paths;
+mod protection;
 mod receivers;
 mod recovery;
 mod replica_waits;
@@ -116,6 +117,7 @@ scenarios! {
     OriginUnreachable => volumes::a_clone_is_blocked_while_no_replica_of_its_origin_is_reachable,
     ScheduleFailing => volumes::a_schedule_is_failing_until_a_retry_succeeds,
     FewReplicas => volumes::low_replica_count_is_reported_once_more_nodes_exist_until_replicas_are_added,
+    ProtectionLacking => protection::a_clone_lacks_protection_while_its_origin_has_fewer_replicas,
     VolumeUnfinished => volumes::abandoned_volume_copy_is_reported_until_it_is_deleted,
 
     ExportDown => guests::a_silent_export_with_guests_is_down_until_it_reports_again,

@@ -8,6 +8,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::upkeep::UpkeepPlanner;
+use crate::health::protection::ShortfallSurvey;
 use crate::leader::backups::due::{Queues, over_quota, stalled};
 use crate::leader::backups::movers::Movers;
 use crate::leader::backups::queries::Queries;
@@ -25,6 +26,8 @@ pub(crate) struct BackupMonitor {
     pub(crate) movers: Movers,
     pub(crate) queries: Queries,
     pub(crate) survey: Survey,
+    /// Finds the volumes that lack some other protection, at the pace of `survey`.
+    pub(crate) shortfalls: ShortfallSurvey,
     pub(crate) suspects: Suspects,
     upkeep: UpkeepPlanner,
     /// Handles of each volume's `cairn_backup_age_seconds` gauges. A gauge is removed when its last handle is dropped.
@@ -80,6 +83,7 @@ impl Leader {
             movers,
             queries,
             survey,
+            shortfalls,
             suspects,
             upkeep,
             ages,
@@ -88,6 +92,7 @@ impl Leader {
         *sizes = size_gauges(state);
         movers.expire(state, cx.now);
         queries.expire(cx.now);
+        shortfalls.step(state);
         let (visited, orphans) = survey.step(state, movers, clocks.expiry_ms());
         for id in visited {
             let has_slot = ages.len() < BACKUP_GAUGES_MAX || ages.contains_key(&id);

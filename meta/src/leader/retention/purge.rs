@@ -81,7 +81,7 @@ impl PlanInputs<'_> {
                 };
                 outdated.extend(surplus.into_iter().map(|layer| (layer, cause())));
             }
-            outdated.retain(|layer, _| volume.history.snapshots[layer].lock.is_none());
+            outdated.retain(|layer, _| !volume.history.snapshots[layer].is_or_will_be_locked(self.unix_ms));
             let unread = outdated.into_iter().filter(|(layer, _)| !(self.is_read)(*id, *layer));
             unread
                 .map(|(layer, cause)| self.delete((*id, Some(layer)), &cause))
@@ -216,7 +216,7 @@ impl PlanInputs<'_> {
                     .is_some_and(|it| it.0 == *layer);
                 !snapshot.schedule.is_empty() && !is_newest && !snapshot.is_cloned() && !(self.is_read)(id, *layer)
             });
-            let spare = spare.filter(|(_, snapshot)| snapshot.lock.is_none());
+            let spare = spare.filter(|(_, snapshot)| !snapshot.is_or_will_be_locked(self.unix_ms));
             let mut spare = spare.map(|(layer, it)| (it.taken_ms, Some(layer), usage(Some(layer)).exclusive));
             let victim = match volume.trash {
                 Some(_) if volume.is_retained() || self.state.is_protected(id) => None,

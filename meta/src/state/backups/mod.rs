@@ -511,6 +511,26 @@ impl State {
         }
     }
 
+    /// Iterates over the queued and running backups of volume `id`, with the ids of their jobs.
+    pub(super) fn open_backups_of(&self, id: VolumeId) -> impl Iterator<Item = (&u64, &Job)> {
+        let open = self.backups.open.iter();
+        open.filter(move |(_, job)| job.spec.kind == JobKind::Backup && job.spec.owner == Some(id))
+    }
+
+    /// Fails if a backup that somebody has requested still needs volume `id`, which is about to be deleted. A scheduled
+    /// backup does not count, because a long queue would block each deletion.
+    pub(super) fn check_no_requested_backup(&self, id: VolumeId) -> Result<(), Refusal> {
+        let Some((job, _)) = self.open_backups_of(id).find(|(_, job)| job.spec.schedule.is_empty()) else {
+            return Ok(());
+        };
+        let message = format!(
+            "volume `{}` is being backed up: wait with `cairn backup jobs --wait {job}`, or run `cairn backup cancel \
+             {job}`",
+            self.volumes[&id].name
+        );
+        Err(Refusal::new(Code::SnapshotInUse, message))
+    }
+
     /// Returns whether a backup series (one volume's backups in one store) is orphaned: its volume has been deleted, or
     /// its store has been removed.
     pub(crate) fn is_orphan(&self, (volume, number): SeriesKey) -> bool {

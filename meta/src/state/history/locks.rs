@@ -22,6 +22,7 @@ use cairn_proto::units::utc;
 use super::{History, Snapshot, SnapshotKind};
 use crate::limits::{DELETIONS_AT_ONCE_MAX, LOCK_MS_MAX};
 use crate::state::codec::record;
+use crate::state::collections::map::Map;
 use crate::state::command::VolumeRef;
 use crate::state::events::EventDetails;
 use crate::state::model::{State, Volume};
@@ -113,6 +114,12 @@ impl Lock {
 }
 
 impl Snapshot {
+    /// Returns whether the snapshot is locked, or will be if a flattening ends at the Unix time `now_ms`. If the time
+    /// is unknown, each deferred lock counts.
+    pub(crate) fn is_or_will_be_locked(&self, now_ms: Option<u64>) -> bool {
+        self.lock.is_some() || self.deferred_lock_ms > now_ms
+    }
+
     fn extend_lock(&mut self, new: Lock) {
         let lock = self.lock.get_or_insert_default();
         lock.until_ms = lock.until_ms.max(new.until_ms);
@@ -207,6 +214,40 @@ impl State {
         volume.revise_urgently();
         self.log_volume_event(id, time_ms, details);
         Ok(Outcome::Done)
+    }
+
+    /// Sets the deferred locks that no flattening prevents any more (rule LK8). `before` has the volumes before the
+    /// command.
+    pub(in crate::state) fn follow_flattenings(&mut self, time_ms: u64, before: &Map<VolumeId, Volume>) {
+        let may_defer = |it: &Volume| it.history.flatten || it.trash.is_some();
+        let changes = self.volumes.changes_since(before);
+        let ended = changes.filter(|(_, old, new)| {
+            old.zip(*new)
+                .is_some_and(|(old, new)| may_defer(old) && (old.trash != new.trash || !may_defer(new)))
+        });
+        let ended = Vec::from_iter(ended.map(|(id, ..)| *id));
+        for id in self.clones_of(ended.iter().copied()).into_iter().chain(ended) {
+            // A lock would keep a deleted volume from being purged.
+            let Some(volume) = self.volumes.get(&id).filter(|it| it.trash.is_none()) else {
+                continue;
+            };
+            let snapshots = volume.history.snapshots.iter();
+            let deferred = Vec::from_iter(snapshots.filter_map(|(layer, it)| Some((*layer, it.deferred_lock_ms?))));
+            if deferred.is_empty() || self.check_not_flattening(id).is_err() {
+                continue;
+            }
+            let limit_ms = self.lock_limit_ms(&volume.tenant);
+            for (layer, until_ms) in deferred {
+                let snapshots = &mut self.volumes.get_mut(&id).expect("it was just found").history.snapshots;
+                snapshots.get_mut(&layer).expect("it was just found").deferred_lock_ms = None;
+                let lock = LockSnapshot {
+                    snapshot: (id, layer),
+                    length_ms: until_ms.saturating_sub(time_ms).min(limit_ms),
+                };
+                // This is refused if the time is over, or if the snapshot was deleted or has a longer lock.
+                let _ = self.lock_snapshot(time_ms, &lock);
+            }
+        }
     }
 
     pub(in crate::state) fn advance_lock_clock(&mut self, command: &AdvanceLockClock) -> Result<Outcome, Refusal> {

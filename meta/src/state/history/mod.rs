@@ -160,6 +160,8 @@ record! {
         pub expires_ms: Option<u64>,
         /// Deletion lock. The snapshot cannot be deleted while this is set.
         pub lock: Option<Lock>,
+        /// Unix time in milliseconds until which the snapshot will be locked once a flattening has ended (rule LK8).
+        pub deferred_lock_ms: Option<u64>,
         /// Whether all tenants may read and clone the snapshot.
         pub public: bool,
         /// Whether the devices have confirmed that they have stored all of the snapshot's writes and made it immutable
@@ -196,6 +198,7 @@ impl Snapshot {
             taken_ms,
             expires_ms: None,
             lock: None,
+            deferred_lock_ms: None,
             public: false,
             // Before the first attachment no device knows the volume, and none will join without the table, so there is
             // nothing to confirm.

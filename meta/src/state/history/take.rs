@@ -217,7 +217,8 @@ impl State {
                 return Err(Refusal::new(Code::NameTaken, message));
             }
             volume.check_snapshot_count()?;
-            if details.lock_ms.is_some() {
+            // A schedule can't wait, so its lock is deferred (rule LK8).
+            if details.lock_ms.is_some() && details.schedule.is_empty() {
                 self.check_not_flattening(*id)?;
             }
             volume
@@ -319,14 +320,16 @@ impl State {
             if volume.is_held_for_guest() {
                 volume.history.changes.cut(cut.generation(), cut.seq().get());
             }
+            let lock_ms = self.granted_lock_ms(new.volume, details);
+            let lock = lock_ms.map(|ms| self.new_lock(time_ms, ms));
+            let is_deferred = lock.is_some() && self.check_not_flattening(new.volume).is_err();
             let snapshot = Snapshot {
                 changes: Some(volume.history.changes.count),
                 request: details.id,
                 is_multi_volume: snapshots.len() > 1,
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
-                lock: self
-                    .granted_lock_ms(new.volume, details)
-                    .map(|ms| self.new_lock(time_ms, ms)),
+                lock: lock.filter(|_| !is_deferred),
+                deferred_lock_ms: lock.filter(|_| is_deferred).map(|it| it.until_ms),
                 schedule: details.schedule.clone(),
                 labels: details.labels.clone(),
                 creator: by.to_string(),

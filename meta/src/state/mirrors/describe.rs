@@ -117,6 +117,7 @@ impl State {
             volumes: volumes.collect::<Option<_>>()?,
             bookmark: point.is_bookmark,
             skipped: peer_skipped(&point.skipped),
+            policy: (mirror.points.last() == Some(point)).then(|| self.own_policy(mirror)),
         })
     }
 

@@ -97,7 +97,10 @@ impl State {
             VolumeCommand::DeleteVolume(it) => self
                 .find(&it.volume)
                 .map_or(Ok(()), |(_, it)| self.check_not_switching(it)),
-            VolumeCommand::UpdateVolume(it) if it.import.is_some() => self.refuse_follower(&it.volume),
+            // The next round would replace the labels (MR21).
+            VolumeCommand::UpdateVolume(it) if it.import.is_some() || !it.settings.labels.is_empty() => {
+                self.refuse_follower(&it.volume)
+            }
             VolumeCommand::CloneHead(it) => self.refuse_follower(&VolumeRef::Id(it.source)),
             VolumeCommand::CreateVolume(_)
             | VolumeCommand::UpdateVolume(_)

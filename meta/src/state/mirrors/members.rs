@@ -290,7 +290,15 @@ impl State {
             if mirror.is_retry(command.request) {
                 return Ok(());
             }
-            let ids = BTreeSet::from_iter(command.volumes.iter().copied());
+            let mut ids = BTreeSet::from_iter(command.volumes.iter().copied());
+            for id in ids.clone() {
+                let (_, volume) = state.find(&VolumeRef::Id(id))?;
+                // For a volume that only looks like a former member, this confirms that it is to stay outside (MR22).
+                if volume.mirror.is_none() && mirror.vacancies.matches(volume) {
+                    ids.remove(&id);
+                }
+                mirror.vacancies.forget(volume);
+            }
             // The mirror may have begun a switchover since the probe.
             let is_abandoned = command.is_peer_empty && mirror.ticket.is_none() && mirror.offer.is_none();
             for id in &ids {

@@ -1,5 +1,5 @@
-//! This cluster's side of each mirror: its role, members and points. `client/backup/mirror/DESIGN.md` has the rules MR1
-//! to MR20, and the commands here enforce all that concern the metadata. Invariants:
+//! This cluster's side of each mirror: its role, members and points. `client/backup/mirror/DESIGN.md` has the rules,
+//! and the commands here enforce all that concern the metadata. Invariants:
 //!
 //! 1. A volume has a [`Membership`] exactly if a mirror lists it. It is then not in the trash.
 //! 2. Unless the mirror is recovered, all members have its role.
@@ -16,7 +16,9 @@ mod guards;
 mod members;
 mod names;
 mod points;
+mod policy;
 mod recovery;
+mod replacements;
 mod roles;
 mod rounds;
 mod settings;
@@ -37,6 +39,8 @@ pub use self::drills::TestMirror;
 pub use self::members::{CreateMirror, DeleteMirror, MirrorSource, RemoveMirrorVolumes, SourceVolume};
 pub(crate) use self::points::SPLIT_PREFIX;
 pub use self::points::{BookmarkPoints, PreparePoint, ReleasePoints};
+pub use self::policy::{MemberPolicy, PeerPolicy};
+pub use self::replacements::Vacancies;
 pub use self::roles::{DemoteMirror, FenceMirror, PromoteMirror};
 pub(crate) use self::rounds::peer_invalid;
 pub use self::rounds::{BeginPoint, ClaimMirror, CommitPoint, RoundRef, SaveCursor, SyncMirror};
@@ -112,6 +116,12 @@ record! {
         pub created_ms: u64,
         /// The recent changes that the peer has made to the members.
         pub churn: ChurnBucket,
+        /// The names and UUIDs that members of this primary have given up (MR22).
+        pub vacancies: Vacancies,
+        /// How the peer protected the members when it last was the primary, without their labels (MR21).
+        pub peer_policy: PeerPolicy,
+        /// The policy that takes effect when the incoming point is committed.
+        pub incoming_policy: Option<PeerPolicy>,
     }
 }
 

@@ -247,6 +247,7 @@ impl State {
         mirror.epoch += 1;
         mirror.incoming = None;
         mirror.skipped.clear();
+        mirror.incoming_policy = None;
         mirror.sync = None;
         mirror.ticket = None;
         mirror.offer = None;

@@ -9,7 +9,9 @@ use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::ByteSize;
 
-use super::{IncomingPoint, Mirror, MirrorRef, MirrorRole, Point, RoundClaim, SkippedVolumes, SourceVolume};
+use super::{
+    IncomingPoint, Mirror, MirrorRef, MirrorRole, PeerPolicy, Point, RoundClaim, SkippedVolumes, SourceVolume,
+};
 use crate::limits::{FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef, VolumeSettings};
@@ -58,6 +60,8 @@ record! {
         pub volumes: BTreeMap<u64, SourceVolume>,
         /// The volumes that the peer has left out of the point.
         pub skipped: SkippedVolumes,
+        /// How the peer protects them. `None` if the point is not the peer's newest.
+        pub policy: Option<Box<PeerPolicy>>,
         /// The devices that the proposer considers dead.
         pub unresponsive: Vec<DeviceId>,
     }
@@ -209,6 +213,10 @@ impl State {
                 return Err(peer_invalid("point"));
             }
             mirror.check_churn(time_ms)?;
+            if let Some(policy) = command.policy.as_deref() {
+                policy.check()?;
+                mirror.incoming_policy = Some(policy.clone());
+            }
             let last_event = state.last_event();
             let skipped = state.provide_point(time_ms, mirror, command, has_begun)?;
             mirror.churn.add(time_ms, state.last_event() - last_event);
@@ -453,6 +461,7 @@ impl State {
                 state.reassign_names(time_ms, mirror, &incoming.names)?;
             }
             mirror.churn.add(time_ms, state.last_event() - last_event);
+            state.commit_policy(mirror);
             mirror.sync.take_if(|(generation, since_ms)| {
                 let was_clock_set_back = time_ms < *since_ms;
                 incoming.generation > *generation && (incoming.taken_ms >= *since_ms || was_clock_set_back)

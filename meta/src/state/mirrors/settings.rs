@@ -172,6 +172,11 @@ impl State {
     }
 
     pub(super) fn edit_mirror(&self, mirror: &mut Mirror, edits: &MirrorEdits) -> Result<(), Refusal> {
+        if edits.label.is_some() || edits.vm.is_some() {
+            // An operator has decided which volumes this side adds (MR21).
+            mirror.peer_policy.label.clear();
+            mirror.peer_policy.vm.clear();
+        }
         let settings = &mut mirror.settings;
         if let Some(every_ms) = edits.every_ms {
             if !MIRROR_EVERY_MS.contains(&every_ms) {

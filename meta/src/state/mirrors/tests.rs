@@ -91,7 +91,7 @@ impl Fixture {
         }
     }
 
-    fn offer(&self, ticket: u64) -> MakeOffer {
+    pub(crate) fn offer(&self, ticket: u64) -> MakeOffer {
         MakeOffer {
             mirror: self.mirror().to_ref(),
             ticket,
@@ -100,7 +100,7 @@ impl Fixture {
     }
 
     /// Claims the mirror for client `number`, and returns the command that begins the point with that id.
-    fn claim_round(&mut self, number: u8, names: &[&str]) -> BeginPoint {
+    pub(crate) fn claim_round(&mut self, number: u8, names: &[&str]) -> BeginPoint {
         self.apply(ClaimMirror {
             round: self.round(),
             client: ClientId([number; 16]),
@@ -124,6 +124,7 @@ impl Fixture {
             volumes: volumes.collect(),
             skipped: SkippedVolumes::new(),
             unresponsive: Vec::new(),
+            policy: None,
         }
     }
 

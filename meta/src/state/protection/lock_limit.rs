@@ -42,7 +42,7 @@ impl State {
 }
 
 /// Formats a duration as the command line accepts it.
-fn format_length(ms: u64) -> String {
+pub(in crate::state) fn format_length(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let exact = units.into_iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
     let (unit_ms, unit) = exact.unwrap_or((1, "ms"));

@@ -1,5 +1,5 @@
 //! Protects everything that a locked snapshot depends on: its origins, their keys, and the nodes with their replicas.
-//! Also bounds what a lock can block. `meta/DESIGN.md` has the rules LK1 to LK7, each with the attack that it prevents.
+//! Also bounds what a lock can block. `meta/DESIGN.md` has the rules LK1 to LK8, each with the attack that it prevents.
 //!
 //! A volume is *protected* while it has a locked snapshot, or is a direct or indirect origin of a volume that has one.
 
@@ -17,6 +17,7 @@ use cairn_proto::keys::Fingerprint;
 
 pub use self::admission::AdmitPrincipal;
 pub use self::former_keys::{DropFormerKeys, FormerKey};
+pub(in crate::state) use self::lock_limit::format_length;
 use crate::limits::ORIGINS_MAX;
 use crate::state::Refusal;
 use crate::state::codec::parts::tables;

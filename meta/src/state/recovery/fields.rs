@@ -304,6 +304,8 @@ const _: fn(&Snapshot) = |record| {
         cut: _,
         // Recovered from the descriptor, in `restore_locks`.
         lock: _,
+        // From the backup, or lost with the snapshot's schedule: see `CLUSTER_LOSSES`.
+        deferred_lock_ms: _,
         // Derived in `restore_history` and `link_clones`. Without a backup, the size is the volume's largest.
         size_bytes: _,
         clones: _,

@@ -150,6 +150,11 @@ impl State {
         if volume.is_follower() {
             return BTreeMap::new();
         }
+        self.configured_schedules(volume)
+    }
+
+    /// Like [`schedules_of`](Self::schedules_of), but includes the resting schedules of a follower.
+    pub(in crate::state) fn configured_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
         let shared = self.cluster_schedules().iter();
         let selecting = shared.filter(|(_, it)| it.selector.selects(volume));
         let all = selecting

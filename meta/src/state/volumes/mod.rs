@@ -270,6 +270,7 @@ impl State {
         self.check_not_cloned(volume, force || volume.trash.is_some())?;
         if !force {
             self.check_no_initiators(id)?;
+            self.check_no_requested_backup(id)?;
             volume.check_unused(", or evict it with --force")?;
         }
         Ok(())

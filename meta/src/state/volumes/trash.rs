@@ -206,6 +206,9 @@ impl State {
         } else if !(command.force || is_dead || volume.is_evicted()) {
             volume.check_unused(&format!(", or run `cairn volume evict {}`", volume.name))?;
         }
+        if command.when_unused && !command.force {
+            self.check_no_requested_backup(id)?;
+        }
         let is_retained = command.when_unused && volume.has_lasting_snapshots();
         let when_unused = command.when_unused;
         let until_ms = Some(time_ms.saturating_add(self.settings.trash_keep_ms));

@@ -181,6 +181,17 @@ impl MetaClient {
         &self,
         call: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
     ) -> Result<(), ClientError> {
+        self.preview(call).await.map(drop)
+    }
+
+    /// Like [`dry_run`](Self::dry_run), and returns sentences about the protection of volumes that `call` would end.
+    ///
+    /// # Errors
+    /// The error that the real call would return.
+    pub async fn preview<T>(
+        &self,
+        call: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
+    ) -> Result<Option<String>, ClientError> {
         let checking = MetaClient {
             is_dry_run: true,
             ..self.clone()
@@ -190,7 +201,11 @@ impl MetaClient {
                 outcome_unknown: false,
                 ..error
             }),
-            _ => Ok(()),
+            Err(checked) => {
+                let parts = checked.message.split_once(crate::names::PROTECTION_ENDS);
+                Ok(parts.map(|(_, ending)| ending.to_string()))
+            }
+            Ok(_) => Ok(None),
         }
     }
 

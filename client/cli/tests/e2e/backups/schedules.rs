@@ -196,7 +196,7 @@ fn lower_retention_asks(sh: &Shell) {
     assert_eq!(sh.json("schedule list"), before);
 
     sh.ok(&format!(
-        "{snapshots} --keep 10; {saved} --keep 1 --yes; cairn volume set asked --remove-label tier"
+        "{snapshots} --keep 10; {saved} --keep 1 --yes; cairn volume set asked --remove-label tier --yes"
     ));
     sh.fails("cairn volume set asked --label tier=asked", 6, &backup);
     sh.ok("cairn volume set asked --label tier=asked --yes");

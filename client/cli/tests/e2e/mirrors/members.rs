@@ -172,3 +172,20 @@ fn encrypted_volume_is_mirrored_under_a_different_key_tenant_and_name() {
     copy.assert_is(&copy.name);
     sync_and_compare(&a, &copy.named("db"));
 }
+
+/// MR21 and MR22
+#[test]
+fn restored_replacement_and_its_labels_are_there_after_a_switchover() {
+    let (a, b, _link) = sites(1);
+    let restored = filled(&a, "db", MIB);
+    ask(&a, "volume set db --label tier=gold");
+    start_mirror(&a, &b, "db");
+    ask(&a, "backup create db");
+    restored.clone().write(0, BLOCK);
+    ask(&a, "volume rename db db-old --force");
+    ask(&a, "backup restore db@latest db --take-over --yes");
+    ask(&b, "mirror promote shop");
+    at(&b, &restored).assert_is("db");
+    says(&b, 0, "volume show db", "tier=gold");
+    says(&b, 6, "volume delete db", "will leave mirror `shop`");
+}

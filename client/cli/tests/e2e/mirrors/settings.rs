@@ -133,6 +133,7 @@ fn every_setting_is_inherited_unless_the_operation_excludes_it() {
         on_full: default.on_full,
         compression: default.compression,
         shared: true,
+        labels: [("tier".into(), "gold".into())].into(),
         ..clone
     };
     ask(&b, "mirror follow shop --peer a --kek default");

@@ -605,7 +605,9 @@ FrozenViewChanged = ("frozen-view-changed", "host"),
     /// to deliver the table.
     LeftUntold = ("left-untold", "meta"),
     /// Planted bug: a repair worker waits for missing replicas, although none can be filled (rule RW1).
-    WorkerAwaitsMissing = ("worker-awaits-missing", "workers"),
+    WorkerAwaitsMissing = ("worker-awaits-missing", "operations"),
+    /// Planted bug: a volume that replaces a member of a mirror neither joins it nor is reported (rule MR22).
+    ReplacementUnmirrored = ("replacement-unmirrored", "operations"),
     /// Planted bug: the metadata service confirms that a snapshot is complete on the report of a single replica (rule
     /// T2).
     ConfirmedByOne = ("confirmed-by-one", "meta"),

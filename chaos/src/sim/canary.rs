@@ -368,11 +368,11 @@ fn hunt_one(seeds: impl Iterator<Item = Options>, seeds_max: u64) -> Found {
 
 /// Iterates over the planted bugs that the simulator can find. It does not simulate backup data, mirrors, moves of a
 /// disk identity or a damaged Raft log. The models of backups and mirrors, and the unit tests of the metadata service,
-/// find those bugs. A bug of the repair workers' pace needs more volumes than a seed has, and so has a scenario.
+/// find those bugs. The random operator of `chaos live` finds those in operations on many volumes or two clusters.
 fn simulated() -> impl Iterator<Item = &'static Planted> {
     Planted::ALL
         .iter()
-        .filter(|planted| !["backup", "mirror", "identity", "raft", "workers"].contains(&planted.component()))
+        .filter(|planted| !["backup", "mirror", "identity", "raft", "operations"].contains(&planted.component()))
 }
 
 /// The bugs to look for, and the seeds with which to do so.

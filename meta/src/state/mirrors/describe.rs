@@ -1,15 +1,14 @@
 //! Describes a mirror to the local movers, and through them to the peer.
 
-use cairn_api::admin;
 use cairn_api::internal::{
     IncomingPoint, MemberState, MirrorState, PeerMirror, PeerOffer, PeerPoint, PeerSkippedVolume, PeerVolume,
     PointSnapshot, RoundCursor,
 };
 use cairn_api::limits::MIRROR_VOLUMES_MAX;
+use cairn_api::{FreeText, admin};
 use cairn_proto::ids::VolumeId;
 
 use super::{Mirror, MirrorRole, Point, SkippedVolumes, mirror_not_found};
-use crate::convert::single_line;
 use crate::limits::SKIP_REASON_BYTES_MAX;
 use crate::state::Refusal;
 use crate::state::model::{State, Volume};
@@ -41,7 +40,7 @@ fn peer_skipped(skipped: &SkippedVolumes) -> Vec<PeerSkippedVolume> {
         name: it.name.clone(),
         reason: Some(admin::JobFailure {
             code: it.reason.code.clone(),
-            message: single_line(&it.reason.message, SKIP_REASON_BYTES_MAX),
+            message: FreeText(&it.reason.message).truncate(SKIP_REASON_BYTES_MAX).to_line(),
         }),
     });
     volumes.take(MIRROR_VOLUMES_MAX).collect()

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::{DiskUuid, VolumeId};
+use cairn_proto::planted::Planted;
 
 use super::{Mirror, MirrorRole};
 use crate::limits::MIRROR_VACANCIES_MAX;
@@ -83,7 +84,7 @@ impl State {
         before: &Map<VolumeId, Volume>,
         outcome: Option<&mut Outcome>,
     ) {
-        if self.mirrors.by_name.is_empty() {
+        if self.mirrors.by_name.is_empty() || self.planted.is(Planted::ReplacementUnmirrored) {
             return;
         }
         let event = self.last_event();

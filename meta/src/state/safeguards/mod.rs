@@ -5,6 +5,8 @@
 //! only the leader can observe. `state/protection/` is another subject: it guards what a locked snapshot depends on.
 
 mod endings;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 

@@ -27,13 +27,13 @@ const REBUILD_AFTER: Duration = Duration::from_secs(15);
 pub(crate) struct LiveArgs {
     /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
-    seed: u64,
+    pub(crate) seed: u64,
     /// Duration in minutes [default: one pass of the scenario, such as every fault once, or all of `--cuts`]
     #[arg(long)]
-    minutes: Option<f64>,
+    pub(crate) minutes: Option<f64>,
     /// Injects only this fault, given by its name in the result table or in `chaos list`; may be repeated
     #[arg(long)]
-    only: Vec<String>,
+    pub(crate) only: Vec<String>,
     /// The scenario to run
     #[arg(long, value_enum, default_value_t = Story::Faults)]
     scenario: Story,
@@ -43,15 +43,18 @@ pub(crate) struct LiveArgs {
     /// With `--scenario operators`: number of random operator actions
     #[arg(long, default_value_t = 100)]
     steps: usize,
+    /// With `--scenario random-operator`: number of concurrent users
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16))]
+    pub(crate) users: u8,
     /// With `--scenario upgrade`: the `cairn` program of the previous release [default: upgrade a `canary` build to the
     /// test-only feature level]
     #[arg(long, value_name = "PROGRAM")]
     old: Option<PathBuf>,
     /// Enables this planted bug in `cairn`, which must be built with the feature `canary`
     #[arg(long, value_name = "BUG", value_parser = Planted::named)]
-    planted: Option<Planted>,
+    pub(crate) planted: Option<Planted>,
     #[command(flatten)]
-    place: PlaceArgs,
+    pub(crate) place: PlaceArgs,
     #[command(flatten)]
     size: SizeArgs,
 }
@@ -123,6 +126,9 @@ enum Story {
     Power,
     /// Random operator actions, whose results are checked against a model of the cluster
     Operators,
+    /// Several users run all commands that change volumes, on two paired clusters whose hosts fail. A model checks
+    /// bytes and protection. The users work for nine minutes or the duration of `--minutes`
+    RandomOperator,
     /// Unauthenticated peers send garbage to every socket, for three minutes or the duration of `--minutes`
     Garbage,
     /// Faults on three devices that have the index of a full volume but no data, checked against limits on their I/O.
@@ -309,6 +315,7 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
         Story::Power => Scenario::Power(args.cuts),
         Story::Garbage => Scenario::Garbage,
         Story::Operators => return code(operators(&args.place, args.seed, args.steps)),
+        Story::RandomOperator => return code(super::random_operator::run(args)),
         Story::Size => return at_size(size::faults::play),
         Story::LargeVolume => return at_size(size::dev::large_volume),
         Story::ManyGuests => return at_size(size::dev::many_guests),

@@ -7,6 +7,7 @@ mod live;
 mod model;
 mod overload;
 mod planted;
+mod random_operator;
 mod size;
 
 use std::collections::BTreeMap;
@@ -151,8 +152,8 @@ enum Command {
     ///
     /// Exit codes: 0 all promises kept, 10 wrong data, 11 a guest got an error, 12 I/O stalled, 13 the cluster did not
     /// return to health, 14 a process exited unexpectedly, 15 memory grew, 16 an operator's command went wrong, 17 a
-    /// count is out of bounds, 20 the test could not be set up, 21 a signal stopped the run, and all its processes were
-    /// ended.
+    /// count is out of bounds, 18 a volume silently lost protection, 20 the test could not be set up, 21 a signal
+    /// stopped the run, and all its processes were ended.
     ///
     /// Example: chaos live --seed 1 --scenario power --cuts 200
     Live(live::LiveArgs),

@@ -2,7 +2,8 @@
 //!
 //! Reading order: [`guest`] and [`ledger`] (a workload in which every sector identifies its writer, and the history of
 //! its operations), [`run`] (injects faults and checks the invariants after each), [`steps`] and [`scenarios`] (the
-//! faults), [`scenario`], [`operators`], [`report`], [`stop`]. [`size`] has the scenarios at production scale.
+//! faults), [`scenario`], [`operators`], [`report`], [`stop`]. [`size`] has the scenarios at production scale,
+//! and [`random_operator`] the one with two clusters.
 
 #![allow(
     clippy::disallowed_methods,
@@ -15,6 +16,7 @@ pub mod guest;
 pub mod ledger;
 pub mod operators;
 pub mod planted;
+pub mod random_operator;
 mod recover;
 mod rekey;
 pub mod report;

@@ -29,6 +29,8 @@ pub enum FailureKind {
     Operation,
     /// A cost exceeded its bound: reads before a reply, replicas, or ejections.
     Cost,
+    /// A volume lost protection, and neither the command nor a problem said so.
+    Protection,
     /// The harness itself failed: it has no program, directory or cluster.
     Setup,
     /// A signal stopped the run before anything had failed.
@@ -47,6 +49,7 @@ impl FailureKind {
             FailureKind::Memory => 15,
             FailureKind::Operation => 16,
             FailureKind::Cost => 17,
+            FailureKind::Protection => 18,
             FailureKind::Setup => 20,
             FailureKind::Stopped => 21,
         }
@@ -63,6 +66,7 @@ impl FailureKind {
             FailureKind::Memory => "memory",
             FailureKind::Operation => "operation",
             FailureKind::Cost => "cost",
+            FailureKind::Protection => "protection",
             FailureKind::Setup => "setup",
             FailureKind::Stopped => "stopped",
         }

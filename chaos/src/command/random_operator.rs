@@ -38,7 +38,7 @@ pub(crate) fn run(args: &LiveArgs) -> Result<(), ExitCode> {
         println!("{}", tally.json(*seed));
     } else if has_failed {
         println!("{tally}seed {seed}: FAILED; findings: {}", tally.findings().len());
-        println!("  everything that is known of it is in {}", dir.display());
+        println!("  its timeline and logs are in {}", dir.display());
     } else if tally.worst().is_some() {
         println!("{tally}seed {seed}: stopped");
     } else {

@@ -12,7 +12,7 @@ pub(super) const BLOCKS_MAX: usize = 384;
 pub(super) const RANGE_BLOCKS_MAX: usize = 96;
 /// A user who has this many volumes at a site, apart from the trash, creates no more there.
 pub(super) const VOLUMES_MAX: usize = 7;
-/// The same for the snapshots of a volume.
+/// A volume with this many snapshots gets no more.
 pub(super) const SNAPSHOTS_MAX: usize = 6;
 /// The replicas with which a volume is served while a host is down.
 pub(super) const REPLICAS: u32 = 3;

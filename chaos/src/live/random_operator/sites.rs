@@ -47,6 +47,8 @@ pub(super) struct Ran {
     pub json: Value,
     /// The error and its hint, or else standard error. It is one line.
     pub message: String,
+    /// Whether the error was JSON. That of a command line which can't be parsed is plain text.
+    pub has_json_error: bool,
     /// The question, if the command has failed for lack of `--yes`.
     pub question: Option<String>,
 }
@@ -319,6 +321,7 @@ fn run_until(command: &mut Command, is_overdue: impl Fn() -> bool) -> io::Result
             .map(one_line),
         code: status.and_then(|status| status.code()),
         is_hung: status.is_none(),
+        has_json_error: message.is_some(),
         json: serde_json::from_str(&out).unwrap_or_default(),
         message: one_line(&message.map_or_else(|| err.clone(), |message| format!("{message} ({hint})"))),
     })
@@ -331,7 +334,7 @@ impl Ran {
         match self.code {
             _ if self.is_hung => Some(FailureKind::Stall),
             Some(5) if !is_excused => Some(FailureKind::Stall),
-            Some(2) => Some(FailureKind::Operation),
+            Some(2) if !self.has_json_error => Some(FailureKind::Operation),
             Some(9) => Some(FailureKind::Data),
             Some(0..=10) => None,
             _ => Some(FailureKind::Died),
@@ -354,6 +357,13 @@ mod tests {
         assert_eq!(shell("exit 101", false).finding(true), Some(FailureKind::Died));
         assert_eq!(shell("exit 9", false).finding(true), Some(FailureKind::Data));
         assert_eq!(shell("exit 6", false).finding(false), None);
+    }
+
+    #[test]
+    fn a_command_line_that_cannot_be_parsed_is_a_finding_and_a_refused_argument_is_none() {
+        assert_eq!(shell("exit 2", false).finding(true), Some(FailureKind::Operation));
+        let refusal = r#"echo '{"error": {"message": "no key"}}' >&2; exit 2"#;
+        assert_eq!(shell(refusal, false).finding(false), None);
     }
 
     #[test]

@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn a_run_fails_once_fewer_than_half_of_its_steps_have_succeeded() {
         let mut tally = Tally::default();
-        (0..JUDGED_STEPS_MIN).for_each(|step| tally.count_step("volume copy", step % 2 == 0, Duration::ZERO));
+        (0..JUDGED_STEPS_MIN).for_each(|step| tally.count_step("volume copy", step.is_multiple_of(2), Duration::ZERO));
         tally.check_successes();
         assert_eq!(tally.worst(), None);
         tally.count_step("volume clone", false, Duration::ZERO);

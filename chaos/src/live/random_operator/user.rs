@@ -344,9 +344,10 @@ impl<'a> User<'a> {
         let mut silent = verdict.losses;
         let end = self.sites.now() + PROBLEM_BOUND;
         while !silent.is_empty() {
-            for status in Site::BOTH.into_iter().filter_map(|site| self.sites.status(site).ok()) {
-                let problems = || status.problems.iter().chain(&status.notices);
-                silent.retain(|loss| !problems().any(|problem| loss.is_reported_by(problem)));
+            // Copies have the same names at both sites, so only a problem of its own site reports a loss.
+            for site in Site::BOTH {
+                let Ok(status) = self.sites.status(site) else { continue };
+                silent.retain(|loss| loss.site != site || !status.problems.iter().any(|it| loss.is_reported_by(it)));
             }
             if silent.is_empty() || self.sites.is_past(end) {
                 break;

@@ -212,7 +212,6 @@ pub(super) struct Member {
 #[derive(Clone, Default, Debug, Deserialize)]
 pub(super) struct Status {
     pub problems: Vec<Problem>,
-    pub notices: Vec<Problem>,
     pub used_bytes: u64,
     pub groups_degraded: u64,
 }

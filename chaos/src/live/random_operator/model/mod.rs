@@ -216,15 +216,15 @@ impl Model {
     }
 
     /// Returns the sources that `source` may stand for.
-    fn resolve(&self, site: Site, source: &Source, outcome: &Outcome, before: &View) -> Vec<Source> {
+    fn resolve(&self, site: Site, source: &Source, before: &View) -> Vec<Source> {
         let Source::Latest(name) = source else {
             return vec![source.clone()];
         };
         let all = || before.backups.iter().chain(&self.view(site).backups);
         let owner = before.named(name).map(|volume| volume.id);
         let mut series = BTreeSet::from_iter(all().filter(|it| Some(it.volume_id) == owner).map(|it| &it.series));
-        // The name means the volume that has it today, unless that has no backups or the command has asked.
-        if series.is_empty() || !outcome.question.is_empty() {
+        // The name means the volume that has it today, unless that has no backups.
+        if series.is_empty() {
             series.extend(all().filter(|it| it.volume == *name).map(|it| &it.series));
         }
         let is_latest = |backup: &&Backup| {
@@ -242,7 +242,7 @@ impl Model {
     }
 
     fn request(&mut self, site: Site, new: &NewVolume, outcome: &Outcome, before: &View) {
-        let sources = self.resolve(site, &new.source, outcome, before);
+        let sources = self.resolve(site, &new.source, before);
         let contents = self.expected_of_any(site, &sources);
         let contents = contents.map(|image| new.blocks.map_or_else(|| image.clone(), |blocks| image.resized(blocks)));
         let mut volume = VolumeModel::new(&new.name, contents);
@@ -266,7 +266,7 @@ impl Model {
 
     fn overwrite(&mut self, site: Site, id: u64, source: &Source, outcome: &Outcome, before: &View) {
         let old = self.expected(site, &Source::Volume(id));
-        let mut new = self.expected_of_any(site, &self.resolve(site, source, outcome, before));
+        let mut new = self.expected_of_any(site, &self.resolve(site, source, before));
         // A restore does not shrink a clone below its origin. The clone may have been flattened meanwhile.
         let origin = before.volume(id).and_then(|volume| volume.origin.as_ref());
         if let (Some(origin), Source::Backup(..) | Source::Latest(_)) = (origin, source) {

@@ -39,7 +39,7 @@ impl Model {
             Effect::Asks(_, guard) if outcome.is_ok => drop(promised.insert(guard.clone())),
             Effect::Ends(_, guard) => drop(promised.remove(guard)),
             Effect::Deletes(_, true) => promised.retain(|guard| matches!(guard, Guard::Lock(_))),
-            // The rest must be there again when the volume is restored from the trash.
+            // What the deletion has not announced must be there again when the volume is restored from the trash.
             Effect::Deletes(_, false) => promised.retain(|guard| *guard != Guard::Live && !outcome.announces(guard)),
             _ => {}
         }
@@ -63,6 +63,15 @@ impl VolumeModel {
             return lost;
         };
         let mut present = guards(view, listed);
+        if listed.follower {
+            // Each point replaces the labels, and a promotion releases retired copies. A comparison checks both.
+            present.remove(&Guard::Mirror);
+            self.promised.retain(|guard| match guard {
+                Guard::Mirror => false,
+                Guard::Schedule(name) => view.schedules.iter().all(|it| it.name != *name),
+                _ => true,
+            });
+        }
         let is_due = |guard: &Guard| match guard {
             Guard::Exists | Guard::Live => true,
             Guard::Schedule(_) => listed.is_usable(),

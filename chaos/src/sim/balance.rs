@@ -28,6 +28,8 @@ const QUIET_WITH_RACKS: Duration = Duration::from_secs(80);
 /// Maximum number of groups that get a fictitious size, in each of the first three volumes.
 pub(super) const SIZED_GROUPS: u8 = 3;
 const UNIT_BYTES: u64 = 1 << 20;
+/// Empty replicas must leave a device only if its volumes could fill it to this percentage (rule L5).
+const FILLABLE_PERCENT: f64 = 80.0;
 
 /// Parameters from which a seed's fictitious replica sizes and device capacities are derived.
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +105,7 @@ fn promised(state: &State, device: &DeviceId) -> u64 {
 }
 
 /// The space of a device, in bytes, and its weight in percent.
+#[derive(Debug)]
 struct Load {
     capacity: u64,
     weight: f64,
@@ -125,7 +128,8 @@ impl Load {
         match bytes {
             // Replicas may be larger than their groups, as with snapshots, and don't shrink when they are written.
             0 => {
-                evens_out(self.promised, target.promised.max(target.used), size)
+                self.level(self.promised.max(self.used)) >= FILLABLE_PERCENT
+                    && evens_out(self.promised, target.promised.max(target.used), size)
                     && evens_out(unwritten(self), unwritten(target), size)
             }
             _ => evens_out(self.used, target.used, bytes),
@@ -263,21 +267,22 @@ impl World {
             .keys()
             .filter(|to| is_usable(to) && !group.in_sync.contains(to));
         let mut pairs = targets.flat_map(|to| group.in_sync.iter().map(move |from| (from, to)));
+        let load = |device: &DeviceId| Load {
+            capacity: sizes.of_device(device),
+            weight: state.devices()[device].weight().into(),
+            used: sizes.on(state, device),
+            promised: promised(state, device),
+        };
         let (from, to) = pairs.find(|(from, to)| {
-            let [source, target] = [from, to].map(|device| Load {
-                capacity: sizes.of_device(device),
-                weight: state.devices()[device].weight().into(),
-                used: sizes.on(state, device),
-                promised: promised(state, device),
-            });
             let size = state.volumes()[&id.volume].group_bytes(id.index);
-            source.is_evened_out_with(&target, bytes, size)
+            load(from).is_evened_out_with(&load(to), bytes, size)
                 && !is_less_safe(state, group, from, to)
                 && (self.options.racks == 0 || shared_fate(state, group, from, to)[0] == 0)
         })?;
         Some(format!(
-            "group {id} could move from {from} to {to}: {:?}",
-            state.devices()
+            "group {id} could move from {from} ({:?}) to {to} ({:?})",
+            load(from),
+            load(to)
         ))
     }
 }
@@ -296,5 +301,17 @@ mod tests {
         };
         assert!(load(0, 3).is_evened_out_with(&load(1, 1), 0, UNIT_BYTES));
         assert!(!load(0, 3).is_evened_out_with(&load(2, 1), 0, UNIT_BYTES));
+    }
+
+    #[test]
+    fn empty_replica_must_move_only_off_a_device_that_its_volumes_could_fill_to_80_percent() {
+        let load = |promised: u64| Load {
+            capacity: 100 * UNIT_BYTES,
+            weight: 100.0,
+            used: 0,
+            promised: promised * UNIT_BYTES,
+        };
+        assert!(load(80).is_evened_out_with(&load(0), 0, UNIT_BYTES));
+        assert!(!load(79).is_evened_out_with(&load(0), 0, UNIT_BYTES));
     }
 }

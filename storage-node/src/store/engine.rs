@@ -374,7 +374,7 @@ impl Engine {
     /// Passes the device's fullness to compression, which becomes more eager with it.
     fn update_fullness(&mut self) {
         let space = self.space();
-        let used = space.used().saturating_sub(self.cx.space.quarantined());
+        let used = (space.used() + space.releasable).saturating_sub(self.cx.space.quarantined());
         let backlog = &mut self.compaction.compression.backlog;
         backlog.set_used_percent(used * 100 / space.usable().max(1));
         self.cx.space.allocator.spares_for_containers = backlog.is_tight() && space.containers > 0;
@@ -390,6 +390,7 @@ impl Engine {
             // Blocks that hold the list of recent changes count as free, because they are released when data needs the
             // space.
             free: space.free() + space.being_discarded() + space.expected_prealloc() + self.cx.index.recent().blocks(),
+            releasable: self.checkpoints.releasable(space),
             reserved: self.reserve() + self.cx.limits.overwrite_reserve_blocks,
             data: space.data_blocks(),
             compressed: compressed.blocks,

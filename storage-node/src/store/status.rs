@@ -239,6 +239,9 @@ pub struct Space {
     pub capacity: u64,
     /// Number of blocks that are currently free, including the reserved ones.
     pub free: u64,
+    /// Number of blocks that are not free only because the last two checkpoints need them: their log, and metadata that
+    /// has been replaced. An idle device may keep them for a long time, but frees them when a write needs the space.
+    pub releasable: u64,
     /// Number of blocks reserved for the log, checkpoints and overwrites. New data can use `free - reserved`.
     pub reserved: u64,
     /// Number of device blocks that hold data, raw or compressed.
@@ -262,9 +265,10 @@ impl Space {
         self.capacity.saturating_sub(self.reserved)
     }
 
-    /// Returns the number of the [`usable`](Self::usable) blocks that are in use.
+    /// Returns the number of the [`usable`](Self::usable) blocks that are neither free nor releasable.
     pub fn used(&self) -> u64 {
-        self.usable().saturating_sub(self.free.saturating_sub(self.reserved))
+        let available = (self.free + self.releasable).saturating_sub(self.reserved);
+        self.usable().saturating_sub(available)
     }
 }
 

@@ -274,11 +274,15 @@ impl Checkpoints {
 
     /// Returns the number of blocks that the checkpoint in progress and the next two will free.
     pub(crate) fn to_be_freed(&self, space: &SpaceMap) -> u64 {
-        let written = self.in_progress.as_ref().map_or(0, |written| written.stale.len());
         // Map pages that the current checkpoint has yet to write will free as many blocks as they take. Without
         // counting them, a full device would refuse requests that only need to wait for the checkpoint to finish.
-        let metadata = (space.stale().len() + self.held.len() + written) as u64;
-        self.log_page_count + metadata + self.map_blocks_left(space)
+        self.releasable(space) + self.map_blocks_left(space)
+    }
+
+    /// Returns the number of allocated blocks that only existing checkpoints need: their log, and replaced metadata.
+    pub(crate) fn releasable(&self, space: &SpaceMap) -> u64 {
+        let written = self.in_progress.as_ref().map_or(0, |written| written.stale.len());
+        self.log_page_count + (space.stale().len() + self.held.len() + written) as u64
     }
 
     /// Requests a checkpoint, because a request is waiting for the space that it frees.

@@ -463,3 +463,24 @@ fn written(op: &DiskOp) -> (usize, bool) {
         other => panic!("{other:?}"),
     }
 }
+
+#[test]
+fn log_that_awaits_checkpoints_is_not_reported_as_used() {
+    let limits = StoreLimits {
+        checkpoint_log_pages: 4096,
+        ..StoreLimits::tiny()
+    };
+    let mut rig = Rig::new(2000, limits, 1);
+    rig.create();
+    let empty = rig.store.space().used();
+    for seq in 1..=300 {
+        assert!(matches!(rig.write(0, 0, 1, seq), StoreReply::Durable { .. }));
+    }
+    rig.call(hole_request(0, 0, 1, 301, WriteContent::Discard));
+    let space = rig.store.space();
+    assert!(
+        space.capacity - space.free > 200,
+        "the log is still allocated: {space:?}"
+    );
+    assert!(space.used() <= empty + 8, "{space:?}");
+}

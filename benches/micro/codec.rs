@@ -15,7 +15,7 @@ use cairn_proto::checksum::{block_checksum, range_checksums};
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::{ChunkIndex, Correlation, Generation, GroupIndex, Layer, Seq, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX, FRAME_HEADER_BYTES};
-use cairn_proto::message::{Envelope, Holder, Message, Write, WriteData};
+use cairn_proto::message::{Envelope, Holder, Message, Write, WriteData, WritePurpose};
 use cairn_proto::units::BlockRange;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 
@@ -44,7 +44,7 @@ fn write(blocks: u32) -> Envelope {
         version: Version::new(generation, Seq::new(9).unwrap()),
         stable: Version::new(generation, Seq::new(8).unwrap()),
         data: WriteData::Data { bytes, checksums },
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     };
     Envelope::new(Correlation(1), Message::Write(write))
 }

@@ -365,7 +365,7 @@ impl Device {
                 version: version(self.sent),
                 stable: Version::ZERO,
                 data,
-                is_undo: false,
+                purpose: WritePurpose::Guest,
             })
         } else {
             Message::Read(Read {

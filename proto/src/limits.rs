@@ -75,6 +75,10 @@ pub const VERSION_BITS: u32 = 60;
 /// Usage, in percent of reported capacity, at which a device rejects new guest data.
 pub const DEVICE_FULL_PERCENT: u64 = 95;
 
+/// Usage, in percent of reported capacity, beyond which a device rejects the data of Cairn's own jobs (rule RM1). It is
+/// below the level at which a device gets no new replicas, and at which `purge-when-full` deletes anything.
+pub const JOB_FULL_PERCENT: u64 = 89;
+
 /// Size of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 64;
 /// Maximum size of a frame's control part, which holds the encoded message without its block data.

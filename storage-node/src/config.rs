@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_api::MetaClient;
 use cairn_http::HttpPort;
-use cairn_proto::limits::DEVICE_FULL_PERCENT;
+use cairn_proto::limits::{DEVICE_FULL_PERCENT, JOB_FULL_PERCENT};
 use cairn_proto::units::ByteSize;
 
 use crate::driver::DriverLimits;
@@ -111,6 +111,7 @@ impl Default for NodeLimits {
             host: HostLimits::default(),
             store: StoreLimits {
                 headroom_percent: 100 - DEVICE_FULL_PERCENT,
+                job_margin_percent: DEVICE_FULL_PERCENT - JOB_FULL_PERCENT,
                 ..StoreLimits::default()
             },
             driver: DriverLimits::default(),

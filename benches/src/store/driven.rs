@@ -14,7 +14,7 @@ use cairn_proto::ids::{
     VolumeId,
 };
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_storage_node::store::api::WriteContent;
@@ -124,7 +124,7 @@ impl<D: Disk> Driven<D> {
             range: range(block, 1),
             version: version(self.seq),
             content: WriteContent::Zero,
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         };
         self.alone(zeroes).map(|_| ())
     }
@@ -218,7 +218,7 @@ impl<D: Disk> Driven<D> {
             range,
             version: version(self.seq),
             content: WriteContent::Data { bytes, checksums },
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         }
     }
 

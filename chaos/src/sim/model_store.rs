@@ -13,6 +13,7 @@ use cairn_proto::disk::{DeviceBlock, DiskCompletion, DiskError, DiskOp, DiskToke
 use cairn_proto::doubt::Doubts;
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::message::WritePurpose;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::{StampedTable, ViewTable};
@@ -373,7 +374,8 @@ impl Kept {
     fn has_no_room(&self, request: &StoreRequest) -> bool {
         let (group, layer, range) = match request {
             StoreRequest::Write {
-                content: WriteContent::Data { .. }, is_undo: false,
+                content: WriteContent::Data { .. },
+                purpose: WritePurpose::Guest | WritePurpose::Job,
                 group,
                 layer,
                 range,

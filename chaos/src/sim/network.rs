@@ -851,7 +851,7 @@ mod tests {
     use cairn_proto::checksum::Checksum;
     use cairn_proto::ids::{ChunkIndex, Correlation, Generation, GroupIndex, Layer, Seq, Version, VolumeId};
     use cairn_proto::limits::BLOCK_BYTES;
-    use cairn_proto::message::{Empty, Envelope, Holder, Write, WriteData};
+    use cairn_proto::message::{Empty, Envelope, Holder, Write, WriteData, WritePurpose};
     use cairn_proto::planted::Planted;
     use cairn_proto::units::BlockRange;
 
@@ -964,7 +964,7 @@ mod tests {
                 bytes: vec![0u8; 2 * BLOCK_BYTES].into(),
                 checksums: [Checksum(0); 2].into_iter().collect(),
             },
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         })
     }
 

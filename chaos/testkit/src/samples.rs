@@ -228,7 +228,7 @@ fn of_writes(holder: Holder, range: BlockRange, version: Version) -> Vec<Message
             version,
             stable: Version::ZERO,
             data,
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         })
     };
     vec![

@@ -109,6 +109,7 @@ impl ClientCore {
     pub(super) fn retry_parked(&mut self, handle: VolumeHandle) {
         let now = self.now;
         let planted = self.config.limits.replication.planted;
+        let is_job = self.config.limits.replication.is_job;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let id = volume.description.id;
         let patience = |op| {
@@ -120,6 +121,8 @@ impl ClientCore {
                 _ if session.is_some_and(|it| self.gates.is_orphaned(id, it)) => {
                     Patience::Abandoned(VolumeError::Fenced)
                 }
+                // A job must fail, because only that frees the space that it has taken.
+                _ if is_job => Patience::WhileRoomExpected,
                 OnFull::Wait => Patience::Unlimited,
                 OnFull::Auto if hides_no_space && !planted.is(Planted::FullFailsGuest) => Patience::Unlimited,
                 OnFull::Auto | OnFull::Error => Patience::WhileRoomExpected,

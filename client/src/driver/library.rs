@@ -70,7 +70,8 @@ impl Client {
     }
 
     /// Like [`start_with_keys`](Self::start_with_keys), for a command that must never take a volume from a guest.
-    /// Operations on a volume that is in use fail with [`VolumeError::Gone`].
+    /// Operations on a volume that is in use fail with [`VolumeError::Gone`]. Its writes can't use the last free space
+    /// of a device, which is kept for guests.
     ///
     /// # Errors
     /// As for [`start`](Self::start).

@@ -230,6 +230,7 @@ impl DriverHandle {
             .collect();
         let mut limits = CoreLimits::default();
         limits.replication.planted = crate::planted::chosen();
+        limits.replication.is_job = settings.is_command;
         limits.snapshots.is_background = settings.is_background;
         if let Some(size) = settings.snapshot_cache {
             limits.snapshots.cache_bytes = size.0;

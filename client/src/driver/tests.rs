@@ -60,7 +60,7 @@ fn write(blocks: u32) -> Message {
         version: Version::new(generation, Seq::new(1).unwrap()),
         stable: Version::ZERO,
         data: WriteData::Data { bytes, checksums },
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     })
 }
 

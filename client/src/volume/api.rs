@@ -130,7 +130,8 @@ pub enum VolumeError {
     /// The request is invalid, for example outside the volume or too long.
     #[error("invalid request: {0}")]
     Invalid(&'static str),
-    /// The devices that store this part of the volume are full.
+    /// The devices that store this part of the volume are full. For the client of a command or a background job, they
+    /// have only the space left that is kept for guests.
     #[error("the devices that hold this part of the volume are full: add devices")]
     NoSpace,
     /// This client has lost its write access, because an operator has evicted it, or the metadata servers have since
@@ -149,6 +150,20 @@ pub enum VolumeError {
     /// The client is shutting down.
     #[error("the client is shutting down")]
     Shutdown,
+}
+
+impl VolumeError {
+    /// Describes the error for the user of a job such as an import, which runs out of space before guests do.
+    pub fn job_message(&self) -> String {
+        match self {
+            VolumeError::NoSpace => format!(
+                "no space is left for jobs, which stop when a device is {} % full or the tenant has reached its quota: \
+                 free up space, or add devices",
+                cairn_proto::limits::JOB_FULL_PERCENT
+            ),
+            other => other.to_string(),
+        }
+    }
 }
 
 /// The terms on which operations that are already queued may exceed their volume's rate limits (rule Q5).

@@ -34,7 +34,7 @@ pub use read_data::ReadData;
 pub use recovery::{Describe, ShownIncarnation};
 pub use snapshot::{CollectSnapshot, ReadSnapshot};
 pub use views::{Blocks, Viewed, Views};
-pub use write::{Durable, Write, WriteData};
+pub use write::{Durable, Write, WriteData, WritePurpose};
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::frame::{ChannelId, Class, DataPart, EncodedFrame, Flags, FrameError, FrameHeader};

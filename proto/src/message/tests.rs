@@ -150,7 +150,7 @@ fn write() -> impl Strategy<Value = Message> {
             version,
             stable,
             data,
-            is_undo: seq % 2 == 0,
+            purpose: [WritePurpose::Guest, WritePurpose::Undo, WritePurpose::Job][seq as usize % 3],
         })
     })
 }
@@ -656,7 +656,7 @@ fn wire_layout_is_stable() {
             bytes: blocks(1),
             checksums: vec![Checksum(0xdead_beef)].into(),
         },
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     };
     let envelope = Envelope {
         correlation: Correlation(0x1122),

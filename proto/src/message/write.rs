@@ -26,6 +26,19 @@ pub enum WriteData {
     Discard,
 }
 
+/// Why a write is made. That decides how much of a device's space it may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum WritePurpose {
+    /// A guest has requested it.
+    Guest = 0,
+    /// It restores the old content after a write that failed for lack of space. A full device accepts it by using its
+    /// reserved space.
+    Undo = 1,
+    /// One of Cairn's own jobs makes it, such as a restore. It must leave room for guests (rule RM1).
+    Job = 2,
+}
+
 /// Request to write a range of blocks (rule 12). All of them are stamped with one version, which orders the write among
 /// others and must contain the sender's own fencing token.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,9 +54,7 @@ pub struct Write {
     /// replica comparison can skip these versions (rules 11 and 30).
     pub stable: Version,
     pub data: WriteData,
-    /// True if this write restores the old content after a write that failed for lack of space. A full device accepts
-    /// such a write by using its reserved space.
-    pub is_undo: bool,
+    pub purpose: WritePurpose,
 }
 
 impl Write {
@@ -67,7 +78,7 @@ impl Write {
             out.put_u64(self.version.to_bits());
             out.put_u64(self.stable.to_bits());
             out.put_u8(kind);
-            out.put_u8(self.is_undo.into());
+            out.put_u8(self.purpose as u8);
             out.put_bytes(&[0; 6]);
         });
         if let WriteData::Data { bytes, checksums } = &self.data {
@@ -92,7 +103,12 @@ impl Write {
             return Err(DecodeError::Invalid("version"));
         }
         let kind = reader.u8()?;
-        let puts_back = reader.bool("puts back")?;
+        let purpose = match reader.u8()? {
+            0 => WritePurpose::Guest,
+            1 => WritePurpose::Undo,
+            2 => WritePurpose::Job,
+            _ => return Err(DecodeError::Invalid("write purpose")),
+        };
         reader.zeroes(6)?;
         let data = match kind {
             1 => {
@@ -118,7 +134,7 @@ impl Write {
             version,
             stable,
             data,
-            is_undo: puts_back,
+            purpose,
         })
     }
 }

@@ -99,6 +99,8 @@ pub struct ReplicationLimits {
     /// Timeout for each stage of taking a snapshot: waiting for the groups' replica comparisons, for the in-flight
     /// writes that belong to the snapshot, and for meta's commit.
     pub attempt_timeout: Duration,
+    /// Whether the holder is one of Cairn's own jobs, whose writes must leave room for guests (rule RM1).
+    pub is_job: bool,
     /// The deliberate bug to inject, to check that the tests detect it.
     pub planted: Planted,
 }
@@ -142,6 +144,7 @@ impl ReplicationLimits {
         renew_after: Seq::MAX.get() / 2,
         writes_max: Seq::MAX.get() - (1 << 24),
         attempt_timeout: Duration::from_secs(10),
+        is_job: false,
         planted: Planted::Nothing,
     };
 }

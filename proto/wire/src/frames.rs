@@ -197,7 +197,7 @@ mod tests {
     use cairn_proto::checksum::Checksum;
     use cairn_proto::ids::*;
     use cairn_proto::limits::{BLOCK_BYTES, FRAME_CONTROL_BYTES_MAX};
-    use cairn_proto::message::{Empty, Holder, Message, Write, WriteData};
+    use cairn_proto::message::{Empty, Holder, Message, Write, WriteData, WritePurpose};
     use cairn_proto::units::BlockRange;
     use proptest::prelude::*;
 
@@ -218,7 +218,7 @@ mod tests {
             version: Version::new(generation, Seq::new(1).unwrap()),
             stable: Version::ZERO,
             data: WriteData::Data { bytes, checksums },
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         })
     }
 

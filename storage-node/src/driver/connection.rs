@@ -501,7 +501,7 @@ mod tests {
             version: Version::new(holder.generation, Seq::new(correlation).unwrap()),
             stable: Version::ZERO,
             data,
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         };
         Envelope {
             class: Class::Repair,

@@ -49,7 +49,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             range,
             version: write.version,
             content,
-            is_undo: write.is_undo,
+            purpose: write.purpose,
         };
         self.enqueue(request, range.count(), Task::Write { group, stable }, work);
     }

@@ -7,7 +7,7 @@ pub use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksums;
 use cairn_proto::disk::{DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
@@ -116,9 +116,8 @@ pub enum StoreRequest {
         /// newest data.
         version: Version,
         content: WriteContent,
-        /// Whether this write restores the previous content of the blocks, to undo an earlier write that was refused.
-        /// Such a write may use the space reserved for overwrites.
-        is_undo: bool,
+        /// Decides how much of the free space the write may use.
+        purpose: WritePurpose,
     },
     /// Writes blocks copied from another replica, each with the sequence number of its original write.
     Copy {

@@ -438,6 +438,8 @@ pub struct StoreLimits {
     /// Percentage of the capacity, excluding all reserves, that new data from clients may not use. Copies between
     /// replicas may use it.
     pub headroom_percent: u64,
+    /// Further percentage of that capacity which Cairn's own jobs must leave to guests (rule RM1).
+    pub job_margin_percent: u64,
     /// Capacity, in entries, of the list of recent changes, which all groups share and which lets replicas be compared
     /// quickly. Each write or copy adds one entry of [`RECENT_CHANGE_BYTES`]. If a replica lags further behind than the
     /// list reaches, the comparison scans the index instead.
@@ -515,6 +517,7 @@ impl Default for StoreLimits {
             reclaim_pages_max: 64,
             overwrite_reserve_blocks: 1024,
             headroom_percent: 0,
+            job_margin_percent: 0,
             recent_changes_max: RECENT_CHANGES_MAX,
             stable_checkpoint_after: Duration::from_secs(10),
             stable_checkpoint_blocks: 1024,

@@ -362,7 +362,7 @@ pub fn write(generation: u32, seq: u64, range: BlockRange, fill: u8) -> Message 
         version: Version::new(holder(generation).generation, Seq::new(seq).unwrap()),
         stable: Version::ZERO,
         data: WriteData::Data { bytes, checksums },
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     })
 }
 

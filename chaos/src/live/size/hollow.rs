@@ -18,6 +18,7 @@ use cairn_proto::disk::{DiskCompletion, DiskGeometry, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, Layer, Seq, Version, VolumeId};
 use cairn_proto::layout::Layout;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::message::WritePurpose;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_storage_node::store::api::WriteContent;
@@ -152,7 +153,7 @@ impl Filler {
                 range,
                 version,
                 content,
-                is_undo: false,
+                purpose: WritePurpose::Guest,
             };
             self.store.submit(self.now, Ticket(number), request);
             self.unanswered += 1;

@@ -43,7 +43,7 @@ pub(crate) async fn with_timeout<T>(
 ) -> Result<T, JobError> {
     let (code, why) = match tokio::time::timeout(IO_BOUND, operation).await {
         Ok(Ok(value)) => return Ok(value),
-        Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.to_string()),
+        Ok(Err(error @ VolumeError::NoSpace)) => (Code::NoSpace, error.job_message()),
         // The leader may have declared this mover dead. The next attempt finds out what state remains.
         Ok(Err(error @ (VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_)))) => {
             (Code::Busy, error.to_string())

@@ -29,6 +29,9 @@ pub(crate) const CLEARS_AT_ONCE: usize = 16;
 /// Maximum number of attempts of a job that has not begun, after transient failures such as unreachable metadata
 /// servers or a conflict with another mover.
 pub(crate) const ATTEMPTS_MAX: u32 = 15;
+/// Number of times that a job is retried without progress after the devices have rejected its data. It then fails,
+/// which frees the space that it has taken.
+pub(crate) const SPACE_RETRIES_MAX: u32 = 2;
 /// Linear backoff step: the delay between a job's attempts grows by this amount each time.
 pub(crate) const ATTEMPT_PAUSE: Duration = Duration::from_secs(2);
 /// Timeout for one read or write of a volume. Long enough for a host to reboot.

@@ -9,7 +9,7 @@ use cairn_api::Code;
 use cairn_api::admin::JobKind;
 
 use crate::job_error::{JobError, truncate};
-use crate::limits::{ATTEMPT_PAUSE, ATTEMPTS_MAX, JOB_PATIENCE, RESTORE_PATIENCE, START_PATIENCE};
+use crate::limits::{ATTEMPT_PAUSE, ATTEMPTS_MAX, JOB_PATIENCE, RESTORE_PATIENCE, SPACE_RETRIES_MAX, START_PATIENCE};
 
 /// The failures of one job since its last progress.
 #[derive(Debug)]
@@ -49,6 +49,8 @@ impl Retries {
             Code::StoreUnreachable | Code::StoreMissing | Code::KeyUnavailable => self.has_begun,
             // The secret may have been rotated. The next attempt reads it again.
             Code::StoreDenied => self.has_begun && self.failures == 1,
+            // The devices may need a little longer to compress what the restore has written.
+            Code::NoSpace => self.failures <= SPACE_RETRIES_MAX,
             _ => error.is_retryable(),
         };
         let patience = match (self.has_begun, self.kind) {
@@ -92,6 +94,7 @@ mod tests {
         }
         assert!((ATTEMPT_PAUSE..START_PATIENCE).contains(&endurance(JobKind::Backup, false, Code::NotLeader)));
         assert_eq!(endurance(JobKind::Restore, true, Code::StoreDenied), ATTEMPT_PAUSE);
+        assert_eq!(endurance(JobKind::Restore, true, Code::NoSpace), 3 * ATTEMPT_PAUSE);
         assert_eq!(endurance(JobKind::Restore, true, Code::BackupDamaged), Duration::ZERO);
     }
 

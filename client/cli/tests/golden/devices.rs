@@ -9,6 +9,7 @@ use cairn_proto::disk::{DeviceBlock, DiskGeometry, DiskOp};
 use cairn_proto::ids::{Epoch, Generation, GroupId, Layer, Seq, Version, VolumeId};
 use cairn_proto::level::{FEATURE_LEVEL, Level};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::WritePurpose;
 use cairn_storage_node::store::api::DoubtChange;
 use cairn_storage_node::store::api::WriteContent;
 use cairn_storage_node::store::inspect::inspect;
@@ -96,7 +97,7 @@ fn come_and_go(rig: &mut Rig) {
             range,
             version,
             content,
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         });
     }
     rig.merge();

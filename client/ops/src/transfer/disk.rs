@@ -77,7 +77,7 @@ impl Disk {
             } else {
                 FailureKind::Failed
             };
-            Failure::new(kind, format!("volume `{name}`: {error}"))
+            Failure::new(kind, format!("volume `{name}`: {}", error.job_message()))
         })
     }
 

@@ -11,7 +11,7 @@ use super::{Group, GroupQuery, Slot, SlotMask, Waiter, WriteState};
 use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::Version;
-use crate::message::{Blocks, Message, Read, ReadResponse, Verifier, WriteData};
+use crate::message::{Blocks, Message, Read, ReadResponse, Verifier, WriteData, WritePurpose};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -85,7 +85,7 @@ impl Group {
             if let (Waiter::Read(_), Some(message)) = (write.waiter, &mut write.message) {
                 // A read must not fail for lack of space, so let its write-back use the reserve. No further write-back
                 // starts, so the reserve suffices.
-                message.is_undo = true;
+                message.purpose = WritePurpose::Undo;
             }
             // Resend, so that a member that is behind also gets the data if the others can no longer form a quorum.
             self.send_write(cx, seq);

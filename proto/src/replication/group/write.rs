@@ -10,7 +10,7 @@ use crate::collections::SeqMap;
 use crate::coverage::{self, Mark};
 use crate::frame::Class;
 use crate::ids::{Layer, Seq, Version};
-use crate::message::{Message, Write, WriteData};
+use crate::message::{Message, Write, WriteData, WritePurpose};
 use crate::planted::{BUILT_IN, Planted};
 use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
 use crate::replication::attachment::context::Context;
@@ -146,7 +146,11 @@ impl Group {
             version: Version::new(generation, number),
             stable: Version::ZERO,
             data,
-            is_undo: matches!(waiter, Waiter::Undo(_)),
+            purpose: match waiter {
+                Waiter::Undo(_) => WritePurpose::Undo,
+                _ if cx.limits.is_job => WritePurpose::Job,
+                _ => WritePurpose::Guest,
+            },
         };
         let state = WriteState {
             waiter,

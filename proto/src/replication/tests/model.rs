@@ -374,7 +374,7 @@ impl Device {
         assert!(self.groups.contains(&write.group), "a write came before the join");
         let keys = (write.range.start()..write.range.end()).map(|block| (write.range.chunk(), write.layer, block));
         let keys: Vec<_> = keys.collect();
-        if matches!(write.data, WriteData::Data { .. }) && !write.is_undo {
+        if matches!(write.data, WriteData::Data { .. }) && write.purpose != WritePurpose::Undo {
             let newer = |key| {
                 self.blocks
                     .get(key)

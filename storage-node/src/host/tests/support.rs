@@ -283,7 +283,7 @@ pub(super) fn write(generation: u32, seq: u64, data: WriteData) -> Message {
         version: Version::new(holder.generation, Seq::new(seq).unwrap()),
         stable: Version::ZERO,
         data,
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     })
 }
 

@@ -13,6 +13,7 @@ use cairn_proto::block::{ApplyMode, BlockState, Content};
 use cairn_proto::checksum::Checksums;
 use cairn_proto::ids::{Epoch, Generation, GroupId, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::WritePurpose;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
@@ -540,7 +541,13 @@ impl Planner<'_> {
             StoreRequest::RaiseFloor { version, .. } => self.plan_floor(at, *version),
             _ => unreachable!("only writes, copies and floors are judged here"),
         };
-        let puts_back = matches!(request, StoreRequest::Write { is_undo: true, .. });
+        let puts_back = matches!(
+            request,
+            StoreRequest::Write {
+                purpose: WritePurpose::Undo,
+                ..
+            }
+        );
         match plan.map(|plan| Plan {
             is_undo: puts_back,
             ..plan
@@ -675,12 +682,17 @@ impl Planner<'_> {
         // headroom.
         let recent = self.cx.index.recent().blocks();
         let unpromised = self.cx.space.allocator.beyond();
+        let job_margin_percent = self.cx.limits.job_margin_percent;
         let headroom = match plan.headroom_to_leave_percent() {
             0 => 0,
+            _ if job_margin_percent > 0 && plan.is_of_job(&queued.request) => {
+                let margin = self.percent_of_usable(reserve, job_margin_percent);
+                (self.headroom(reserve) + margin).saturating_sub(recent + unpromised) + batch
+            }
             percent => (self.headroom(reserve) * percent / 100).saturating_sub(recent + unpromised),
         };
-        // The last batch may extend into the headroom, so that a device that refuses writes also reports itself as
-        // full.
+        // The last batch of a guest may extend into the headroom, so that a device that refuses writes also reports
+        // itself as full.
         let needed = reserve + spared + batch.max(headroom);
         let space = &mut self.cx.space;
         if space.free() >= needed {
@@ -736,9 +748,12 @@ impl Planner<'_> {
     /// Returns the number of blocks that new guest data must leave free in addition to the reserves for the log,
     /// checkpoints and overwrites. `reserve` is the number of blocks reserved for the log and checkpoints.
     fn headroom(&self, reserve: u64) -> u64 {
+        self.percent_of_usable(reserve, self.cx.limits.headroom_percent)
+    }
+
+    fn percent_of_usable(&self, reserve: u64, percent: u64) -> u64 {
         let all = self.cx.space.allocator.space();
-        let limits = &self.cx.limits;
-        (all.end - all.start).saturating_sub(reserve + limits.overwrite_reserve_blocks) * limits.headroom_percent / 100
+        (all.end - all.start).saturating_sub(reserve + self.cx.limits.overwrite_reserve_blocks) * percent / 100
     }
 }
 
@@ -843,6 +858,16 @@ impl Plan {
     /// restoring blocks.
     fn is_new_data(&self) -> bool {
         self.blocks > self.freed_blocks + self.compressed_blocks && !self.is_replica_copy && !self.is_undo
+    }
+
+    /// Whether `request`, of which this is the plan, is a write of a job, or a copy that flattens a clone (rule RM1).
+    fn is_of_job(&self, request: &StoreRequest) -> bool {
+        match request {
+            StoreRequest::Write { purpose, .. } => *purpose == WritePurpose::Job,
+            // The repair of a damaged block that a flatten once copied has the same version, but is no new data.
+            StoreRequest::Copy { .. } => self.is_new_data(),
+            _ => false,
+        }
     }
 
     /// Returns the percentage of the headroom that this request must leave free. Overwriting compressed blocks takes

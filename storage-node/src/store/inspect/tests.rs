@@ -1,6 +1,7 @@
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskGeometry};
 use cairn_proto::ids::{Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::WritePurpose;
 
 use super::*;
 use crate::store::api::{StoreRequest, WriteContent};
@@ -364,7 +365,7 @@ fn spread() -> Rig {
             range,
             version,
             content,
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         });
     }
     rig.advance_time();

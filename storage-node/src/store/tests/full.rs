@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use cairn_proto::disk::DiskOp;
-use cairn_proto::ids::Epoch;
+use cairn_proto::ids::{Epoch, Version};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::WritePurpose;
 
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, WriteContent};
@@ -461,6 +462,53 @@ fn written(op: &DiskOp) -> (usize, bool) {
     match op {
         DiskOp::Write { buffers, durable, .. } => (buffers.iter().map(|buffer| buffer.len()).sum(), *durable),
         other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn jobs_and_flattening_leave_their_margin_to_guests() {
+    let of_job = |chunk, block, seq| {
+        let mut request = write_request(chunk, block, 4, seq);
+        if let StoreRequest::Write { purpose, .. } = &mut request {
+            *purpose = WritePurpose::Job;
+        }
+        request
+    };
+    let of_origin = |block| {
+        let mut request = copy_request(0, block, 4, 1);
+        if let StoreRequest::Copy { blocks, .. } = &mut request {
+            blocks.iter_mut().for_each(|it| it.version = Version::OF_ORIGIN);
+        }
+        request
+    };
+    let percent = |rig: &Rig| rig.store.space().used() * 100 / rig.store.space().usable();
+    let is_durable = |reply: StoreReply| matches!(reply, StoreReply::Durable { .. });
+    for is_flattening in [false, true] {
+        let limits = StoreLimits {
+            overwrite_reserve_blocks: 64,
+            headroom_percent: 10,
+            job_margin_percent: 20,
+            ..StoreLimits::tiny()
+        };
+        let mut rig = Rig::new(2000, limits, 1);
+        rig.create();
+        let request = |block| {
+            if is_flattening {
+                of_origin(block)
+            } else {
+                of_job(0, block, 1)
+            }
+        };
+        let end = (0..2000)
+            .step_by(4)
+            .find(|block| !is_durable(rig.call(request(*block))));
+        assert!((64..=70).contains(&percent(&rig)), "{}", percent(&rig));
+
+        fill(&mut rig, end.unwrap(), 1);
+        assert!(percent(&rig) >= 89, "{}", percent(&rig));
+        assert!(is_durable(rig.call(of_job(0, 0, 2))), "an overwrite needs no space");
+        assert!(is_durable(rig.call(copy_request(1, 0, 4, 2))), "a repair is no job");
+        rig.store.check_invariants();
     }
 }
 

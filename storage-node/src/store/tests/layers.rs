@@ -4,6 +4,7 @@ use cairn_proto::block::{BlockState, Content};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::disk::DiskOp;
 use cairn_proto::ids::{ChunkIndex, Epoch, GroupId, GroupIndex, Layer};
+use cairn_proto::message::WritePurpose;
 
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, WriteContent};
@@ -27,7 +28,7 @@ fn write_to(group: GroupId, chunk: u32, start: u32, blocks: u32, seq: u64) -> St
             checksums: range_checksums(group.volume, range, &bytes),
             bytes,
         },
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     }
 }
 

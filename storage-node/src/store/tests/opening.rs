@@ -3,7 +3,7 @@
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{CommitSeq, Epoch, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 
 use super::rig::*;
 use crate::store::api::{StoreReply, StoreRequest, WriteContent};
@@ -58,7 +58,7 @@ fn replay_loads_the_leaf_that_takes_over_the_range_of_a_removed_leaf() {
         range: range(chunk, 0, 1),
         version: version(seq),
         content: WriteContent::Discard,
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     };
     for group in [GROUP, other] {
         rig.call(StoreRequest::CreateReplica {

@@ -3,6 +3,7 @@
 use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor, Run};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::message::WritePurpose;
 use cairn_proto::planted::Planted;
 
 use super::rig::*;
@@ -276,7 +277,7 @@ fn busy_volume_does_not_evict_idle_volumes_from_the_recent_changes_list() {
                 range: range(seq as u32, 0, 256),
                 version: version(seq),
                 content: WriteContent::Zero,
-                is_undo: false,
+                purpose: WritePurpose::Guest,
             });
         }
         rig.store.note_stable(rig.now, group, version(2));

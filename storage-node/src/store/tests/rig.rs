@@ -4,7 +4,7 @@ use cairn_proto::block::{ApplyMode, Content};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version};
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 use cairn_proto::views::{StampedTable, ViewTable};
 
 use crate::store::StoreLimits;
@@ -86,7 +86,7 @@ pub(crate) fn hole_request(chunk: u32, start: u32, blocks: u32, seq: u64, conten
         range: range(chunk, start, blocks),
         version: version(seq),
         content,
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     }
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cairn_proto::block::{ApplyMode, BlockState, Content, Cursor};
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, Layer, Seq, Version};
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 
 use super::rig::*;
 use crate::store::api::{
@@ -350,7 +350,7 @@ fn known_damage_is_reported_with_its_version_until_repaired_or_removed() {
         range: range(2, 611, 1),
         version: version(90),
         content: WriteContent::Discard,
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     });
     assert_eq!(damage(&rig), [(2, 613, 1)]);
     assert_eq!(rig.store.counters().blocks_repaired, 2);

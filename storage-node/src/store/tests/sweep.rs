@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use cairn_proto::block::Content;
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{Epoch, GroupId, GroupIndex, Layer};
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
@@ -56,7 +56,7 @@ fn request(group: GroupId, chunk: u32, start: u32, blocks: u32, seq: u64) -> Sto
         range,
         version,
         content,
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     }
 }
 

@@ -4,7 +4,7 @@ use cairn_proto::block::{BlockState, Content};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, GroupId, GroupIndex, Layer, TableRevision, Version};
 use cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX;
-use cairn_proto::message::Verifier;
+use cairn_proto::message::{Verifier, WritePurpose};
 use cairn_proto::views::{Span, View, ViewTable, Visibility};
 
 use super::model::*;
@@ -253,8 +253,8 @@ fn full_device_can_roll_back_blocks_and_delete_snapshots() {
         "it is no repair"
     );
     let mut request = put_request(start, 8, 1003);
-    if let StoreRequest::Write { is_undo: puts_back, .. } = &mut request {
-        *puts_back = true;
+    if let StoreRequest::Write { purpose, .. } = &mut request {
+        *purpose = WritePurpose::Undo;
     }
     rig.commit(request);
     rig.delete(0);

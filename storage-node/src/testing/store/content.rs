@@ -5,6 +5,7 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{ChecksumAlgorithm, range_checksums};
 use cairn_proto::ids::{ChunkIndex, ClusterId, DeviceUuid, GroupId, GroupIndex, Incarnation, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::WritePurpose;
 use cairn_proto::units::BlockRange;
 
 use crate::store::FormatParams;
@@ -125,6 +126,6 @@ pub fn write(layer: Layer, range: BlockRange, version: Version, content: WriteCo
         range,
         version,
         content,
-        is_undo: false,
+        purpose: WritePurpose::Guest,
     }
 }

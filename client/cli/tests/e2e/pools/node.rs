@@ -12,7 +12,9 @@ use cairn_proto::codec::Reader;
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::{ChunkIndex, ClientId, CommitSeq, Correlation, GroupIndex, Layer, Seq, Version};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
-use cairn_proto::message::{Envelope, Hello, Holder, Message, PeerLimits, Purpose, Seal, Write, WriteData, features};
+use cairn_proto::message::{
+    Envelope, Hello, Holder, Message, PeerLimits, Purpose, Seal, Write, WriteData, WritePurpose, features,
+};
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::units::BlockRange;
 use cairn_testkit::nbd::Connection;
@@ -115,7 +117,7 @@ impl Hypervisor {
             version: Version::new(generation, Seq::new(1).unwrap()),
             stable: Version::ZERO,
             data: WriteData::Data { bytes, checksums },
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         })
     }
 }

@@ -247,7 +247,7 @@ async fn concurrent_requests_all_get_responses_and_are_counted(engine: IoEngineS
                 bytes: bytes.clone(),
                 checksums: range_checksums(VOLUME, at, &bytes),
             },
-            is_undo: false,
+            purpose: WritePurpose::Guest,
         };
         let frame = Envelope::new(Correlation(1000 + seq), Message::Write(write)).encode();
         writer.write_all(&frame.head).unwrap();

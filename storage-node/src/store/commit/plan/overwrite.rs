@@ -1,6 +1,7 @@
 //! Plans the most frequent change, the overwrite of a single raw block, without the general walk over a range.
 
 use cairn_proto::block::ApplyMode;
+use cairn_proto::message::WritePurpose;
 
 use super::{Change, Plan, Planner};
 use crate::store::api::{StoreRequest, WriteContent};
@@ -20,7 +21,7 @@ impl Planner<'_> {
         let StoreRequest::Write {
             version,
             content: WriteContent::Data { .. },
-            is_undo: false,
+            purpose: WritePurpose::Guest | WritePurpose::Job,
             ..
         } = request
         else {

@@ -80,6 +80,16 @@ pub const BALANCE_FILL_PERCENT: u64 = 85;
 pub const CLOSED_PERCENT: u64 = 90;
 /// Fill percentage at which a device rejects writes that need new blocks.
 pub const FULL_PERCENT: u64 = cairn_proto::limits::DEVICE_FULL_PERCENT;
+/// Fill percentage beyond which a device rejects the data of Cairn's own jobs (rule RM1).
+pub const JOB_FULL_PERCENT: u64 = cairn_proto::limits::JOB_FULL_PERCENT;
+/// Fill percentage of one device from which all devices of a volume reject the data of a job (rule RM2).
+pub const JOB_STOP_PERCENT: u64 = 92;
+/// Fill percentage from which backups and mirror rounds give up the space that they keep (rules RM3 and RM4).
+pub const JOB_YIELD_PERCENT: u64 = 94;
+const _: () = assert!(JOB_FULL_PERCENT < CLOSED_PERCENT && CLOSED_PERCENT < JOB_STOP_PERCENT);
+const _: () = assert!(JOB_STOP_PERCENT < JOB_YIELD_PERCENT && JOB_YIELD_PERCENT < FULL_PERCENT);
+/// Time that devices get to free the data of a job that has yielded, before a write may fail for lack of space.
+pub const JOB_RELEASE_MS: u64 = 20_000;
 /// Default overcommit limit: the total provisioned size of the volumes in a storage pool, in percent of the pool's
 /// capacity.
 pub const OVERCOMMIT_PERCENT: u32 = 400;

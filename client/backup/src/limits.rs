@@ -77,6 +77,8 @@ pub const VOLUME_REQUESTS_MAX: usize = 32;
 pub const WINDOW_BYTES: u64 = 48 << 20;
 /// Number of fetched bytes after which a restore waits for its writes, so that it can move its cursor.
 pub const CURSOR_STEP_BYTES: u64 = 8 << 20;
+/// Maximum number of sections whose maps are read to estimate the compressed size of a backup.
+pub(crate) const MEASURED_SECTIONS_MAX: usize = 4;
 /// Maximum size in bytes of one read from a snapshot.
 pub const READ_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size in bytes of the snapshot range covered by one query for extents.

@@ -21,7 +21,7 @@ use crate::format::seal::SealedBytes;
 use crate::format::{BLOCK, FormatError, FormatResult, byte_range, invalid, volume_block};
 use crate::limits::CURSOR_STEP_BYTES;
 use crate::limits::DAMAGED_OBJECTS_MAX;
-use crate::limits::{SECTION_BYTES, SECTION_CHUNKS, STORE_REQUESTS_MAX, VOLUME_REQUESTS_MAX};
+use crate::limits::{MEASURED_SECTIONS_MAX, SECTION_BYTES, SECTION_CHUNKS, STORE_REQUESTS_MAX, VOLUME_REQUESTS_MAX};
 use crate::snapshot::{ReadAhead, Scan, pieces};
 use crate::window::Window;
 use crate::{
@@ -98,6 +98,25 @@ impl Reader {
     /// zeroes, because the bytes then depend on the moment.
     pub fn content_id(&self) -> Option<String> {
         (!self.gaps.skip_damaged).then(|| format!("{}/{}", self.gaps.series, self.run))
+    }
+
+    /// Estimates the size of the backup's data after compression, from the packs of a few evenly spread sections.
+    ///
+    /// # Errors
+    /// One of these sections' maps is damaged, or the store can't be read.
+    pub async fn compressed_bytes(&mut self) -> Result<u64> {
+        let sections = Vec::from_iter(self.manifest.sections.keys().copied());
+        let step = sections.len().div_ceil(MEASURED_SECTIONS_MAX).max(1);
+        let (mut packed, mut raw) = (0, 0);
+        for number in sections.into_iter().step_by(step) {
+            self.load(number).await?;
+            for pack in self.map.packs.values() {
+                packed += u64::from(pack.shape.length) * u64::from(pack.live) / u64::from(pack.blocks.max(1));
+                raw += u64::from(pack.live) * BLOCK;
+            }
+        }
+        let scaled = u128::from(self.manifest.data_bytes()) * u128::from(packed.min(raw));
+        Ok((scaled / u128::from(raw.max(1))) as u64)
     }
 
     /// Writes all of the backup's data to `sink`, starting at the cursor of `progress`. Each data object is fetched

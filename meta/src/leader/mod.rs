@@ -20,6 +20,7 @@ mod host_maintenance;
 mod host_removal;
 mod hosts;
 mod impairments;
+mod job_space;
 pub mod keys;
 pub mod late_writes;
 mod liveness;
@@ -171,6 +172,7 @@ struct TermState {
     compression_policies: compression::CompressionPolicies,
     compactions: compression::Compactions,
     backups: BackupMonitor,
+    releases: job_space::Releases,
     mirrors: mirrors::MirrorMonitor,
     keys: keys::KeyUse,
     root_steps: root_steps::RootSteps,

@@ -68,11 +68,12 @@ pub fn build_query(
         as_of_unix_ms,
         settings,
         domain_of,
+        size_of,
     } = request;
-    if series.is_empty() && !domain_of.is_empty() {
-        return Err(invalid("`domain_of` requires `series`"));
+    if series.is_empty() && !(domain_of.is_empty() && size_of.is_empty()) {
+        return Err(invalid("`domain_of` and `size_of` require `series`"));
     }
-    if [&volume, &series, &after, &domain_of]
+    if [&volume, &series, &after, &domain_of, &size_of]
         .iter()
         .any(|it| it.len() > TEXT_BYTES_MAX)
     {
@@ -90,6 +91,7 @@ pub fn build_query(
         .filter(|it| !it.run.is_empty());
     Ok(CatalogQuery {
         domain_of,
+        size_of,
         id: 0,
         store_id: backups.stores.get(&store).map(|it| it.id.clone()).unwrap_or_default(),
         last_runs: known.map(|it| (it.id.clone(), it.run.clone())).into_iter().collect(),

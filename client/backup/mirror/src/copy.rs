@@ -1,4 +1,4 @@
-//! Makes the volumes of a follower equal to a point of the peer (rules MR1, MR2, MR4, MR14 and MR18).
+//! Makes the volumes of a follower equal to a point of the peer (rules MR1, MR2, MR4, MR14, MR18 and MR23).
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -37,6 +37,14 @@ struct MemberCopy<'a> {
     base: Option<(u64, &'a PointSnapshot)>,
 }
 
+/// The copied blocks that stay when a round frees space.
+#[derive(Clone, Copy, PartialEq)]
+enum Keep {
+    Nothing,
+    /// Those at which the incoming point has data.
+    PointData,
+}
+
 /// The work for a range of a volume that ends at the block `end`.
 struct RangePlan {
     clear: BlockSet,
@@ -65,6 +73,66 @@ impl<'a> PointCopy<'a> {
     pub(crate) async fn run(&self) -> Result<()> {
         let incoming = self.state.incoming.filter(|it| it.id == self.point.id);
         let cursor = incoming.ok_or_else(mirror_changed)?.cursor.unwrap_or_default();
+        // Behind a cursor nothing may be discarded, because nothing would copy it again.
+        if self.state.must_free_space && cursor == RoundCursor::default() {
+            self.discard_copied(Keep::Nothing).await?;
+        }
+        match self.copy_from(cursor).await {
+            Err(error) if error.code == Code::NoSpace => {
+                self.discard_copied(Keep::PointData).await?;
+                self.copy_from(cursor).await
+            }
+            result => result,
+        }
+    }
+
+    /// Discards blocks that rounds have written since the last complete point (MR23). They still count as changed.
+    async fn discard_copied(&self, keep: Keep) -> Result<()> {
+        // A skipped volume may not exist here, or may have no write quorum.
+        let is_copied = |it: &&PeerVolume| self.state.incoming_members.contains(&it.key);
+        for volume in self.point.volumes.iter().filter(is_copied) {
+            match self.discard_in_member(volume, keep).await {
+                // These concern only this member, and its copy deals with them.
+                Err(error)
+                    if matches!(
+                        error.code,
+                        Code::MarkUnusable | Code::PointDamaged | Code::KeyUnavailable
+                    ) => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn discard_in_member(&self, volume: &PeerVolume, keep: Keep) -> Result<()> {
+        let Round { site, tuning, .. } = *self.round;
+        let member = self.state.members.get(&volume.key).ok_or_else(mirror_changed)?;
+        let whole = LocalDisk::new(site, member, None, member.size_bytes);
+        whole.clear_from(volume.size_bytes, tuning.list_runs).await?;
+        let target = LocalDisk::new(site, member, None, volume.size_bytes);
+        // Discarding a block that this snapshot keeps would free nothing, and its next copy would take new space.
+        let since = member.last_point.as_ref();
+        let mut from = 0;
+        while from < target.block_count() {
+            let mut copied = target.list(since, from..target.block_count(), tuning.list_runs).await?;
+            if keep == Keep::PointData && copied.blocks.count() > 0 {
+                let request = ListBlocksRequest {
+                    point: self.point.id,
+                    member: volume.key,
+                    base: None,
+                    from_block: from,
+                };
+                let data = self.round.peer.list(request, target.block_count()).await?;
+                copied.end = copied.end.min(data.end);
+                copied.blocks = copied.blocks.within(from..copied.end).without(&data.listed);
+            }
+            target.clear(&copied.blocks).await?;
+            from = copied.end;
+        }
+        Ok(())
+    }
+
+    async fn copy_from(&self, cursor: RoundCursor) -> Result<()> {
         self.report(cursor);
         let is_due = |it: &&PeerVolume| it.key >= cursor.member && self.state.incoming_members.contains(&it.key);
         for volume in self.point.volumes.iter().filter(is_due) {
@@ -151,7 +219,7 @@ impl<'a> PointCopy<'a> {
                 Some(_) => RangePlan {
                     fetch: listed.union(&local.blocks).without(&holes),
                     clear: holes,
-                    compare: BlockSet::default(),
+                    compare: local.blocks,
                     end: local.end,
                 },
                 None => RangePlan {

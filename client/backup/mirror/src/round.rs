@@ -108,7 +108,8 @@ impl<'a> Round<'a> {
                 let _ = self.peer.release(older, Some(&committed)).await;
                 Ok(())
             }
-            Err(error) if error.code == Code::PointDamaged => {
+            // A newer point may have the block rewritten (MR15), or may be smaller (MR23).
+            Err(error) if matches!(error.code, Code::PointDamaged | Code::NoSpace) => {
                 self.peer.release(vec![point], None).await?;
                 Err(error)
             }

@@ -48,6 +48,8 @@ pub fn to_stored_backups(store: &str, catalog: &Catalog) -> Vec<StoredBackup> {
         schedule: backup.label.schedule.clone(),
         set: backup.label.set.clone(),
         domain: None,
+        encrypted: backup.encrypted,
+        compressed_bytes: None,
         consistency_group_volumes: backup.label.group.map_or(0, |group| group.volumes),
         consistency_group_id: backup.label.group.as_ref().map(|group| group.id.to_string()),
     };
@@ -85,6 +87,10 @@ pub(crate) async fn list(store: &Store, query: &CatalogQuery) -> Result<FinishQu
                     settings_count += 1;
                 }
                 crate::sets::add_domain(store, &it, &query.domain_of, &mut backups).await?;
+                if let Some(listed) = backups.iter_mut().find(|listed| listed.name == query.size_of) {
+                    let mut reader = store.reader(it.series, it.find(&query.size_of)?, true).await?;
+                    listed.compressed_bytes = Some(reader.compressed_bytes().await?);
+                }
                 response.backups.extend(backups);
             }
             Ok(_) => {}

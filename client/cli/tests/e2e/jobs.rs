@@ -119,10 +119,11 @@ fn tenants_access_only_their_own_backups_even_from_a_new_cluster() {
     write(&new, "demo", 5, 32);
     let room = || json(&new, &["status"])["pools"][0]["writable_bytes"].as_u64().unwrap();
     assert!(wait_until(WHOLE_BOUND, || room() < 32 << 20));
+    ends(&new, 0, "profile create raw --compression off");
     says(
         &new,
         6,
-        &format!("backup restore demo@latest x --series {series}"),
+        &format!("backup restore demo@latest x --series {series} --profile raw"),
         "has free space for only",
     );
     assert!(!ends(&new, 0, "events --all --limit 1000").contains("x.restoring"));

@@ -21,7 +21,9 @@ use cairn_proto::time::Time;
 pub use self::requests::MirrorPlan;
 use crate::leader::backups::movers::MoverId;
 use crate::leader::{Context, Leader};
-use crate::limits::{JOB_REQUEST_TTL_MS, MIRROR_LEASE_MS, MIRROR_SPACE_CHECKS_MAX, RETENTION_COMMANDS_MAX};
+use crate::limits::{
+    JOB_REQUEST_TTL_MS, MIRROR_LEASE_MS, MIRROR_SPACE_CHECKS_MAX, NEARLY_FULL_PERCENT, RETENTION_COMMANDS_MAX,
+};
 use crate::state::collections::map::Map;
 use crate::state::command::{AdoptInterval, Command};
 use crate::state::history::{OmittedVolumes, RequestId};
@@ -267,6 +269,11 @@ impl Leader {
                 .state
                 .due_bookmarks(mirror)
                 .filter(|_| self.view(cx).check_mirror_is_current(mirror).is_ok());
+            // The next round discards what a follower has copied, if guests need the space (rule RM4).
+            let may_discard = mirror.incoming.is_some() && cx.state.is_mirror_filled_to(mirror, NEARLY_FULL_PERCENT);
+            for id in mirror.members.values().filter(|_| due.is_some() || may_discard) {
+                self.term.releases.expect(cx.state, *id, cx.now);
+            }
             commands.extend(due.map(Command::from));
         }
         commands.truncate(RETENTION_COMMANDS_MAX);

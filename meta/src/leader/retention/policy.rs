@@ -92,7 +92,7 @@ impl TenantMeter {
 /// The tenant policy for one node: which of its volumes are over quota, and which snapshots are public.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
-    /// Volumes whose tenant has reached its usage quota.
+    /// Volumes whose tenant has reached its usage quota, or whose job must stop (rule RM2).
     pub(crate) full: Vec<VolumeId>,
     pub(crate) public: Vec<(VolumeId, Layer)>,
     /// Hash of the node's lists of over-quota volumes (`full`) and public snapshots (`public`), or 0 if both are empty.
@@ -110,6 +110,8 @@ pub(crate) struct Policies {
     next: BTreeMap<NodeId, Policy>,
     /// Volumes that the current pass has yet to add to their nodes' lists of over-quota volumes and public snapshots.
     remaining: Vec<VolumeId>,
+    /// The volumes that the current pass lists as full because a job writes to them (rule RM2).
+    stopped: BTreeSet<VolumeId>,
 }
 
 impl Policies {
@@ -128,6 +130,9 @@ impl Policies {
         }
         let is_full = |volume: &Volume| state.tenants().get(&volume.tenant).is_some_and(|it| it.is_full);
         if self.remaining.is_empty() {
+            self.stopped = state.stopped_job_targets().collect();
+            let is_listed = |id: &VolumeId| is_full(&state.volumes()[id]) || state.watchlist().public.contains(id);
+            self.remaining.extend(self.stopped.iter().filter(|id| !is_listed(id)));
             let full = state.tenants().iter().filter(|(_, tenant)| tenant.is_full);
             self.remaining
                 .extend(full.flat_map(|(name, _)| state.volumes_of_tenant(name)));
@@ -148,7 +153,7 @@ impl Policies {
             };
             visited += usize::from(volume.group_count());
             let devices = state.groups_of(id).flat_map(|(_, group)| group.listed_devices());
-            let is_full = is_full(volume);
+            let is_full = is_full(volume) || self.stopped.contains(&id);
             let public = Vec::from_iter(volume.public_layers());
             for node in BTreeSet::from_iter(devices.map(|device| state.devices()[device].node)) {
                 let policy = self.next.entry(node).or_default();

@@ -320,6 +320,18 @@ impl Usage {
         self.sum(state, volume, Some(view), None)
     }
 
+    /// Returns whether the devices have reported that only `snapshot` of `volume` still has some blocks. A report from
+    /// before the snapshot says that too, of what was then the head, but it lists no later view.
+    pub(crate) fn keeps_replaced_data(&self, state: &State, volume: VolumeId, snapshot: Layer) -> bool {
+        let mut reports = state
+            .groups_of(volume)
+            .filter_map(|(index, _)| self.groups.get(&GroupId { volume, index }));
+        reports.any(|views| {
+            views.iter().any(|(layer, _)| *layer > snapshot)
+                && views.iter().any(|(layer, it)| *layer == snapshot && it.exclusive > 0)
+        })
+    }
+
     /// Sums the reported space usage over the volume's replica groups. If given, `view` restricts the sum to one
     /// snapshot or to the volume's current contents, and `on` restricts it to the groups on one device. Returns `None`
     /// if one of the groups has not been reported yet.

@@ -225,8 +225,11 @@ impl State {
                 .history
                 .table
                 .snapshot(volume.history.next_number()?, Version::end_of(volume.generation))?;
-            // After a snapshot, each overwrite needs new space, which a full device would refuse.
-            self.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN)?;
+            // After a snapshot, each overwrite needs new space, which a full device would refuse. The snapshot of a
+            // backup yields to such a write instead (rule RM3).
+            if details.job.is_none() || details.lock_ms.is_some() {
+                self.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN)?;
+            }
         }
         if let Some(order) = &details.job {
             let volumes = Vec::from_iter(names.iter().map(|(id, _)| self.volumes[id].name.as_str()));

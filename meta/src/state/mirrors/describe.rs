@@ -6,7 +6,7 @@ use cairn_api::internal::{
 };
 use cairn_api::limits::MIRROR_VOLUMES_MAX;
 use cairn_api::{FreeText, admin};
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{Layer, VolumeId};
 
 use super::{Mirror, MirrorRole, Point, SkippedVolumes, mirror_not_found};
 use crate::limits::SKIP_REASON_BYTES_MAX;
@@ -83,6 +83,7 @@ impl State {
         Ok(MirrorState {
             public: Some(public),
             generation: mirror.generation,
+            must_free_space: self.is_mirror_filled_to(mirror, crate::limits::JOB_YIELD_PERCENT),
             ticket: mirror.ticket.map(|it| it.id),
             incoming: mirror.incoming.as_ref().map(|it| IncomingPoint {
                 id: it.id,
@@ -122,16 +123,18 @@ impl State {
 
     fn member_state(&self, mirror: &Mirror, key: u64, id: VolumeId) -> MemberState {
         let volume = &self.volumes[&id];
-        let snapshots = mirror.points.iter().filter_map(|point| {
-            let layer = point.layers.get(&key)?;
-            let name = volume.history.snapshots.get(layer)?.name.clone();
-            Some((point.id, PointSnapshot { layer: layer.0, name }))
-        });
+        let snapshot = |layer: Layer| {
+            let name = volume.history.snapshots.get(&layer)?.name.clone();
+            Some(PointSnapshot { layer: layer.0, name })
+        };
+        let points = mirror.points.iter();
+        let snapshots = points.filter_map(|point| Some((point.id, snapshot(*point.layers.get(&key)?)?)));
         MemberState {
             volume_id: id.0,
             name: volume.name.clone(),
             size_bytes: volume.size_bytes,
             snapshots: snapshots.collect(),
+            last_point: volume.last_point().and_then(|it| snapshot(it.layer)),
         }
     }
 }

@@ -195,7 +195,11 @@ impl State {
         unresponsive: &[DeviceId],
     ) -> Result<(), Refusal> {
         let mut state = self.clone();
-        state.provide_volumes(time_ms, &mut mirror.clone(), &source.volumes, unresponsive)
+        let mut mirror = mirror.clone();
+        state.provide_volumes(time_ms, &mut mirror, &source.volumes, unresponsive)?;
+        // A round begins on full devices too, but could write no data (rule RM4).
+        let mut keys = source.volumes.keys();
+        keys.try_for_each(|key| state.check_space(mirror.members[key], 100 - crate::limits::JOB_FULL_PERCENT))
     }
 
     /// Returns the total of the largest sizes that the members have had.

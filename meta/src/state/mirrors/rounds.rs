@@ -12,7 +12,7 @@ use cairn_proto::units::ByteSize;
 use super::{
     IncomingPoint, Mirror, MirrorRef, MirrorRole, PeerPolicy, Point, RoundClaim, SkippedVolumes, SourceVolume,
 };
-use crate::limits::{FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX, SNAPSHOT_FREE_PERCENT_MIN};
+use crate::limits::{FENCED_ROUNDS_MAX, MIRROR_MEMBERS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{CreateVolume, DeleteVolume, VolumeRef, VolumeSettings};
 use crate::state::events::EventDetails;
@@ -266,15 +266,8 @@ impl State {
         self.check_size_limit(mirror, volumes)?;
         for key in volumes.keys() {
             self.provide_volume(time_ms, mirror, *key, volumes, unresponsive)?;
-            self.check_room_for_round(mirror.members[key])?;
         }
         Ok(())
-    }
-
-    /// Fails if the devices of member `id` are nearly full. That fails the whole round: all members share the space,
-    /// and a skipped member would keep a further point (MR20).
-    pub(super) fn check_room_for_round(&self, id: VolumeId) -> Result<(), Refusal> {
-        self.check_space(id, SNAPSHOT_FREE_PERCENT_MIN)
     }
 
     /// Validates the peer's `volumes`, and deletes the other members that have never had a point.
@@ -424,10 +417,7 @@ impl State {
             state.check_round(mirror, &command.round)?;
             let incoming = mirror.incoming_mut(command.point)?;
             incoming.cursor = incoming.cursor.max(command.cursor);
-            mirror
-                .members
-                .values()
-                .try_for_each(|id| state.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN))
+            Ok(())
         })
     }
 

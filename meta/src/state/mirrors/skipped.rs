@@ -127,8 +127,6 @@ impl State {
             Err(_) if is_resumed => self.provide_or_skip(time_ms, mirror, command, SkippedVolumes::new())?,
             result => result?,
         };
-        let mut provided = command.volumes.keys().filter(|key| !skipped.contains_key(key));
-        provided.try_for_each(|key| self.check_room_for_round(mirror.members[key]))?;
         let by_peer = command.skipped.iter();
         let by_peer = by_peer.filter(|(key, _)| !command.volumes.contains_key(key));
         skipped.extend(by_peer.map(|(key, it)| (*key, it.clone())));

@@ -544,6 +544,57 @@ fn primary_includes_labelled_volumes_and_limits_its_mirror_snapshots() {
 }
 
 #[test]
+fn round_on_full_devices_may_discard_but_not_grow_and_a_switchover_is_refused() {
+    let mut site = follower();
+    let fill = |site: &mut Fixture, percent: u64, unresponsive| {
+        let full = site.0.devices.get_mut(&device(1)).unwrap();
+        (full.used_bytes, full.unresponsive) = (full.capacity_bytes / 100 * percent, unresponsive);
+    };
+    let stopped = |site: &Fixture| {
+        let mut policies = crate::leader::retention::Retention::default().policies;
+        policies.step(&site.0);
+        policies.of(cairn_proto::ids::NodeId(2)).unwrap().full.len()
+    };
+    let must_free = |site: &Fixture| site.0.mirror_state(NAME, PEER, 0).unwrap().must_free_space;
+    fill(&mut site, 96, false);
+    assert_eq!(stopped(&site), 0, "a promoted guest must not find its volume stopped");
+    site.begin_copy(2, &["v", "w"]);
+    let save = SaveCursor {
+        round: site.round(),
+        point: 2,
+        cursor: (1, 1),
+    };
+    site.apply(save).unwrap();
+    for (percent, is_down, expected) in [
+        (91, false, (0, false)),
+        (92, false, (2, false)),
+        (94, false, (2, true)),
+        (94, true, (0, false)),
+    ] {
+        fill(&mut site, percent, is_down);
+        assert_eq!((stopped(&site), must_free(&site)), expected, "{percent}");
+    }
+    let source = MirrorSource {
+        volumes: site.claim_round(3, &["v", "w"]).volumes,
+        ..MirrorSource::default()
+    };
+    for (percent, refusal) in [(88, None), (89, Some(Code::NoSpace))] {
+        fill(&mut site, percent, false);
+        let checked = site.0.check_can_follow(0, site.mirror(), &source, &[]);
+        assert_eq!(checked.err().map(|it| it.code), refusal);
+    }
+}
+
+#[test]
+fn round_learns_the_last_point_of_a_member_that_the_mirrors_points_lack() {
+    let mut site = follower();
+    site.copy_point(2, &["v"]);
+    let state = site.0.mirror_state(NAME, PEER, 0).unwrap();
+    let retired = state.members.values().find(|it| it.name == "w").unwrap();
+    assert!(retired.snapshots.is_empty() && retired.last_point.is_some());
+}
+
+#[test]
 fn demoted_primary_keeps_a_snapshot_that_expires_only_if_the_peer_has_copied_it() {
     let kept_after = |step_down: fn(&mut Fixture)| {
         let mut site = primary();

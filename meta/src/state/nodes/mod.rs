@@ -5,6 +5,7 @@
 
 pub mod devices;
 mod drain;
+mod job_space;
 pub mod space;
 #[cfg(test)]
 mod tests;

@@ -193,6 +193,16 @@ impl State {
     /// is true. Scans all devices. `leftover` gives the used bytes that a device is about to free, which count as
     /// writable.
     pub fn pools(&self, is_lost: impl Fn(&DeviceId) -> bool, leftover: impl Fn(&DeviceId) -> u64) -> Vec<Pool> {
+        self.pools_up_to(FULL_PERCENT, is_lost, leftover)
+    }
+
+    /// Like [`pools`](Self::pools), for a writer that may fill each device to `fill_percent`.
+    pub(super) fn pools_up_to(
+        &self,
+        fill_percent: u64,
+        is_lost: impl Fn(&DeviceId) -> bool,
+        leftover: impl Fn(&DeviceId) -> u64,
+    ) -> Vec<Pool> {
         let mut by_medium: BTreeMap<Option<Medium>, Vec<(&DeviceId, &Device)>> = BTreeMap::new();
         for (id, device) in &self.devices {
             if device.state == DeviceState::Active && !is_lost(id) {
@@ -201,11 +211,16 @@ impl State {
         }
         by_medium
             .values()
-            .filter_map(|devices| self.pool(devices, &leftover))
+            .filter_map(|devices| self.pool(devices, fill_percent, &leftover))
             .collect()
     }
 
-    fn pool(&self, devices: &[(&DeviceId, &Device)], leftover: impl Fn(&DeviceId) -> u64) -> Option<Pool> {
+    fn pool(
+        &self,
+        devices: &[(&DeviceId, &Device)],
+        fill_percent: u64,
+        leftover: impl Fn(&DeviceId) -> u64,
+    ) -> Option<Pool> {
         let sum = |of: fn(&Device) -> u64| devices.iter().map(|(_, it)| of(it)).fold(0, u64::saturating_add);
         // A device that stays down blocks no write by being full, and no deletion can free space on it.
         let is_present = |it: &Device| !it.unresponsive || it.attributes.absent_ms < FULL_DEVICE_ABSENCE_MS;
@@ -213,7 +228,7 @@ impl State {
             .iter()
             .max_by_key(|(_, it)| (is_present(it), it.used_percent()))?;
         let is_nearly_full = |it: &Device| is_present(it) && it.fullness() >= Fullness::NearlyFull;
-        let domains = self.domains(devices);
+        let domains = self.domains(devices, fill_percent);
         let used_bytes = sum(|it| it.used_bytes);
         let replicas = (domains.len() as u64).clamp(1, DEFAULT_REPLICAS.into());
         let fitting = |room: fn(&Domain) -> u64| fitting(domains.iter().map(room).collect(), replicas);
@@ -244,7 +259,7 @@ impl State {
     /// Sums up the space of `devices` by failure domain. Uses the widest level (room, rack, host or device) that has
     /// enough domains for the default replica count, because placement spreads replicas at that level and balancing
     /// preserves it.
-    fn domains(&self, devices: &[(&DeviceId, &Device)]) -> Vec<Domain> {
+    fn domains(&self, devices: &[(&DeviceId, &Device)], fill_percent: u64) -> Vec<Domain> {
         let usable = Vec::from_iter(devices.iter().filter_map(|(id, device)| {
             let node = self.nodes.get(&device.node)?;
             let stays = node.draining.is_none() && device.attributes.draining.is_none();
@@ -256,7 +271,7 @@ impl State {
             for (site, device) in &usable {
                 let limit = match device.weight() {
                     0 => device.used_bytes,
-                    _ => device.capacity_bytes / 100 * FULL_PERCENT,
+                    _ => device.capacity_bytes / 100 * fill_percent,
                 };
                 let domain = domains.entry(site.domain(spread)).or_default();
                 domain.limit_bytes = domain.limit_bytes.saturating_add(limit);

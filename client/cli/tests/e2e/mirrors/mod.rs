@@ -10,6 +10,7 @@ mod refusals;
 mod rounds;
 mod settings;
 mod skipped;
+mod space;
 mod switchover;
 
 use std::time::Duration;

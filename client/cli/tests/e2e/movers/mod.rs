@@ -7,6 +7,7 @@ mod lost_metadata;
 mod replacements;
 mod resume;
 mod shares;
+mod space;
 mod stories;
 
 use crate::support::model::{MIB, Model};

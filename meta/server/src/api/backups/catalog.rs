@@ -118,6 +118,23 @@ pub(super) async fn find(
     })
 }
 
+/// Has a mover estimate the size of the data of `backup` after compression. Returns `None` if the backup is gone.
+pub(super) async fn compressed_bytes(
+    call: &Call,
+    backup: &StoredBackup,
+    as_of_unix_ms: Option<u64>,
+) -> Result<Option<u64>, Status> {
+    let request = ListBackupsRequest {
+        store: backup.store.clone(),
+        series: backup.series.clone(),
+        size_of: backup.name.clone(),
+        as_of_unix_ms,
+        ..Default::default()
+    };
+    let page = list_backups(call.clone(), request).await?;
+    Ok(page.backups.iter().find_map(|it| it.compressed_bytes))
+}
+
 pub(super) async fn list_stores(call: Call, _: ListStoresRequest) -> Result<Stores, Status> {
     call.read(|cluster, access| cluster.check_leader().map(|()| stores(cluster, access)))
         .await

@@ -1,6 +1,6 @@
 //! Validates a request to restore a backup into an existing volume.
 
-use cairn_api::admin::RestoreOptions;
+use cairn_api::admin::{RestoreOptions, StoredBackup};
 use cairn_meta::convert::invalid;
 use cairn_meta::leader::ClusterView;
 use cairn_meta::state::Refusal;
@@ -19,19 +19,31 @@ pub(super) fn check_options(options: &RestoreOptions) -> Result<(), Refusal> {
     }
 }
 
-/// Returns the request that overwrites the volume `target` with a backup of a volume of `size_bytes`.
+/// Returns the request that overwrites the volume `target` with `backup`.
 pub(super) fn plan(
     cluster: &ClusterView<'_>,
     access: &Access,
     order: JobSpec,
     target: &str,
-    size_bytes: u64,
+    backup: &StoredBackup,
 ) -> Result<BackupRequestSpec, Refusal> {
-    let target = VolumeRef::Name(target.to_string());
-    access.check_volume(cluster.state, Rpc::RollBack, &target, |_| false)?;
-    let (id, _) = cluster.state.find_live(&target)?;
+    let selector = VolumeRef::Name(target.to_string());
+    access.check_volume(cluster.state, Rpc::RollBack, &selector, |_| false)?;
+    let (id, _) = cluster.state.find_live(&selector)?;
+    check_space(cluster, target, backup)?;
     Ok(BackupRequestSpec {
-        overwrite: Some((id, size_bytes)),
+        overwrite: Some((id, backup.size_bytes)),
         ..order.into()
     })
+}
+
+/// Checks that the cluster has room to overwrite the volume `target` with `backup`.
+pub(super) fn check_space(cluster: &ClusterView<'_>, target: &str, backup: &StoredBackup) -> Result<(), Refusal> {
+    let (id, volume) = cluster.state.find_live(&VolumeRef::Name(target.to_string()))?;
+    // A clone may inherit equal blocks, and a new leader may not know the usage yet.
+    let own_bytes = cluster.leader.observations().usage.of_volume(cluster.state, id);
+    let used_bytes = own_bytes.filter(|_| volume.history.origin.is_none());
+    cluster
+        .state
+        .check_overwrite_space(id, used_bytes.unwrap_or(volume.size_bytes), backup)
 }

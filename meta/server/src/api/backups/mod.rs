@@ -21,7 +21,6 @@ use cairn_meta::state::history::{RequestId, SnapshotOptions};
 use cairn_meta::state::policy::tenants::QuotaUsage;
 use cairn_meta::state::{Refusal, command};
 use cairn_proto::ids::VolumeId;
-use cairn_proto::units::ByteSize;
 use catalog::{find, forget_store, list_stores};
 use lists::{list_jobs, list_series};
 use tonic::Status;
@@ -236,7 +235,7 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
     let is_in_place = options.in_place;
     let instant = instant::target_of(&options).map_err(refusal_status)?;
     let wanted = async {
-        let backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
+        let mut backup = find(&call, &require_name(backup)?, options.as_of_unix_ms).await?;
         if backup.volume == METADATA {
             return Err(refusal_status(invalid(
                 "a metadata backup can't be restored as a volume: download it with `cairn backup export`",
@@ -252,6 +251,18 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
             kek: options.kek,
             profile: options.profile,
         };
+        // The estimate costs requests to the store, so it is made only if it matters.
+        let raw = (restore.clone(), backup.clone());
+        let is_tight = call.read(move |cluster, _| {
+            Ok(match is_in_place {
+                true => in_place::check_space(cluster, &raw.0.target, &raw.1),
+                false => cluster.state.check_restore_space(&raw.0, &raw.1),
+            }
+            .is_err_and(|it| it.code == Code::NoSpace))
+        });
+        if is_tight.await? && instant != Some(instant::Target::Existing) {
+            backup.compressed_bytes = catalog::compressed_bytes(&call, &backup, restore.as_of_ms).await?;
+        }
         let order = JobSpec {
             restore: Some(restore.clone()),
             full: options.settings,
@@ -260,7 +271,7 @@ async fn restore_backup(call: Call, request: RestoreBackupRequest) -> Result<Job
         let checked = call.read(move |cluster, access| {
             access.check_job_request(&order)?;
             if is_in_place {
-                return in_place::plan(cluster, access, order, &restore.target, backup.size_bytes);
+                return in_place::plan(cluster, access, order, &restore.target, &backup);
             }
             match instant {
                 Some(instant::Target::Existing) => {
@@ -298,28 +309,7 @@ fn check_capacity(cluster: &ClusterView<'_>, restore: &RestoreOptions, backup: &
             ..QuotaUsage::default()
         },
     )?;
-    let profile = restore.profile.as_ref().map(|name| state.profile(name)).transpose()?;
-    let pools = state.pools(|_| false, |_| 0).into_iter();
-    let pools = pools.filter(|pool| {
-        profile
-            .and_then(|it| it.medium)
-            .is_none_or(|it| pool.medium == Some(it))
-    });
-    let room = pools.map(|pool| {
-        let replicas = profile.map_or(pool.replicas, |it| it.replicas.into());
-        pool.writable_bytes.saturating_mul(pool.replicas) / replicas.max(1)
-    });
-    let room = room.max().unwrap_or(0);
-    if backup.data_bytes <= room {
-        return Ok(());
-    }
-    let message = format!(
-        "the backup contains {} of data, but the cluster has free space for only {}: free up space, add devices, or \
-         choose a --profile with fewer replicas",
-        ByteSize(backup.data_bytes),
-        ByteSize(room)
-    );
-    Err(Refusal::new(Code::NoSpace, message))
+    state.check_restore_space(restore, backup)
 }
 
 async fn delete_backup(

@@ -95,7 +95,13 @@ impl ClusterView<'_> {
         let groups = self.state.groups_of(id);
         let observations = self.leader.observations();
         let is_up = |device: &DeviceId| observations.is_served(device, self.now);
-        Vec::from_iter(groups.map(|(_, group)| observations.room_in(self.state, volume, group, is_up)))
+        let room = |group: &Group| match observations.room_in(self.state, volume, group, is_up) {
+            // A round must fail soon, because only the next one can yield to guests (rule RM4).
+            Room::Exhausted | Room::Unknown if volume.is_follower() => Room::Exhausted,
+            Room::Exhausted if self.may_job_yield(id, group) => Room::Unknown,
+            room => room,
+        };
+        Vec::from_iter(groups.map(|(_, group)| room(group)))
     }
 }
 

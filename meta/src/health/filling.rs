@@ -25,7 +25,7 @@ pub(super) fn findings<'a>(cluster: &'a ClusterView<'_>) -> Vec<Finding<'a>> {
 
 fn finding<'a>(cluster: &'a ClusterView<'_>, id: VolumeId) -> Option<Finding<'a>> {
     let volume = &cluster.state.volumes()[&id];
-    if !volume.offers_snapshots() || volume.history.import.is_some() {
+    if !cluster.state.is_readable(id) || volume.history.import.is_some() {
         return None;
     }
     let name = volume.name.as_str();
@@ -37,10 +37,22 @@ fn finding<'a>(cluster: &'a ClusterView<'_>, id: VolumeId) -> Option<Finding<'a>
             message,
         })
     };
+    // No command accepts a deleted volume, and another volume may have its name by now.
+    let (first_step, target) = match volume.trash {
+        None => (String::new(), name.to_string()),
+        Some(_) => {
+            let target = cairn_api::names::full_name(&volume.tenant, &format!("deleted-{id}"));
+            let step = format!(
+                "its snapshots or clones need it although it is deleted, so first run `cairn trash restore --id {id} \
+                 --name {target}`, and then "
+            );
+            (step, target)
+        }
+    };
     let Some(origin) = cluster.state.backup_origin(id) else {
         let message = format!(
-            "the metadata recovery has lost the location of the backup from which `{name}` is being filled: run `cairn \
-             backup restore ORIGINAL@latest {name} --now --resume`"
+            "the metadata recovery has lost the location of the backup from which `{name}` is being filled: \
+             {first_step}run `cairn backup restore ORIGINAL@latest {target} --now --resume`"
         );
         return found(ProblemCode::OriginMissing, name, message);
     };
@@ -53,12 +65,12 @@ fn finding<'a>(cluster: &'a ClusterView<'_>, id: VolumeId) -> Option<Finding<'a>
         .now
         .saturating_since(cluster.leader.observations().flatten_advanced_at(id));
     let age_ms = cluster.clocks().expiry_ms().saturating_sub(volume.created_ms);
-    if idle < Duration::from_millis(FILL_STALL_MS) || age_ms < FILL_STALL_MS || volume.trash.is_some() {
+    if idle < Duration::from_millis(FILL_STALL_MS) || age_ms < FILL_STALL_MS {
         return None;
     }
     let message = format!(
-        "`{name}` still depends on its backup, and has not been filled further for {} minutes: see `cairn events \
-         --volume {name}`, and run `cairn volume flatten {name}`",
+        "`{name}` still depends on its backup, and has not been filled further for {} minutes: {first_step}see \
+         `cairn events --volume {target}`, and run `cairn volume flatten {target}`",
         FILL_STALL_MS / 60_000
     );
     found(ProblemCode::BackupFailing, store, message)

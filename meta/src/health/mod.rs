@@ -34,7 +34,7 @@ pub(crate) mod space;
 mod targets;
 mod tenants;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod upkeep;
 mod verifications;
 pub mod volumes;

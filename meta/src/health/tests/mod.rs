@@ -188,7 +188,7 @@ impl Present {
 }
 
 /// Returns the problems and notices that `cairn status` would show to an operator.
-fn all_problems(rig: &mut Rig) -> Vec<Problem> {
+pub(crate) fn all_problems(rig: &mut Rig) -> Vec<Problem> {
     let status = rig.call(|leader, cx| leader.handle_status_request(cx, &operator()));
     [status.problems, status.notices].concat()
 }

@@ -13,7 +13,9 @@ use cairn_proto::time::Time;
 use super::decide::{AvailabilityMap, HealSettings, reachable_replicas};
 use super::observations::Observations;
 use super::task_slots::Rank;
-use crate::limits::{FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, NEARLY_FULL_PERCENT, REPAIR_PAUSE_MS};
+use crate::limits::{
+    FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, JOB_FULL_PERCENT, NEARLY_FULL_PERCENT, REPAIR_PAUSE_MS,
+};
 use crate::state::Refusal;
 use crate::state::model::{Group, State, Volume};
 
@@ -104,6 +106,7 @@ impl BackgroundTasks {
             None
         } else if volume.history.flatten
             && volume.key.is_none()
+            && state.is_readable(*id)
             && !state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full)
             && state.check_space(*id, FLATTEN_FREE_PERCENT_MIN).is_ok()
         {
@@ -204,6 +207,9 @@ impl Observations {
             Some("more of its replicas to come online: see `cairn status`")
         } else if state.tenants().get(&volume.tenant).is_some_and(|tenant| tenant.is_full) {
             Some("its tenant to get below its quota")
+        } else if state.fullest_percent(id) >= JOB_FULL_PERCENT - 1 {
+            // A device stops a few blocks short of the limit.
+            Some("free space, because it leaves the rest of a nearly full device to guests: see `cairn status`")
         } else if self.tasks.contains_key(&id) || self.is_held(id, state, now) {
             None
         } else if volume.is_held_for_guest() && self.displaceable(id, state, now).is_none() {

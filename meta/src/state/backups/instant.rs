@@ -1,6 +1,6 @@
 //! Instant restores: the new volume is a clone whose origin is a backup, and flattening fills it. The job ends as soon
 //! as the volume is usable, so nothing that happens to a job can affect a guest's writes. `client/backup/DESIGN.md` has
-//! the rules IR1 to IR7.
+//! the rules IR1 to IR8.
 
 use cairn_api::Code;
 use cairn_proto::ids::{ClientId, VolumeId};

@@ -180,3 +180,90 @@ fn instant_restores_in_progress_are_limited_per_tenant() {
     );
     assert_eq!(state.check_filling_limits(&restore("v", "other/new")), Ok(()));
 }
+
+#[test]
+fn deleted_volume_is_filled_and_reported_only_while_a_live_clone_needs_it() {
+    use crate::state::command::{DeleteSnapshots, DeleteVolume};
+    use crate::state::history::tests::clone;
+    use crate::state::volumes::trash::tests::{retain, trash};
+
+    let mut rig = crate::leader::testing::Rig::new(3);
+    rig.apply(create("v", GIB));
+    let mover = rig.add_principal("mover", 9, Role::Mover);
+    rig.apply(instant(1, false));
+    rig.pass(1);
+    rig.apply_as(&mover, create("new.restoring", GIB));
+    rig.apply_as(&mover, link(1, TAG));
+    let layer = rig.fixture.take(NEW, "s");
+    rig.apply(clone(NEW, layer, "clone"));
+    rig.apply(DeleteSnapshots {
+        snapshots: vec![(NEW, layer)],
+        when_unused: true,
+        ..Default::default()
+    });
+    rig.apply(retain("new"));
+    assert!(rig.state().volumes[&NEW].history.flatten);
+
+    // A recovery without a backup of the metadata loses the location.
+    rig.fixture.0.backups.origins.clear();
+    let missing = |rig: &mut crate::leader::testing::Rig| {
+        let problems = crate::health::tests::all_problems(rig).into_iter();
+        String::from_iter(problems.filter(|it| it.code == "origin-missing").map(|it| it.message))
+    };
+    assert!(missing(&mut rig).contains("`cairn trash restore --id 2 --name deleted-2`"));
+    let mut followed = Fixture(rig.state().clone());
+    let restore = RestoreVolume {
+        volume: VolumeRef::Id(NEW),
+        name: Some("deleted-2".into()),
+    };
+    followed.apply(restore).unwrap();
+    let mut resume = instant(2, true);
+    resume.spec.restore.as_mut().unwrap().target = "deleted-2".into();
+    followed.apply(resume).unwrap();
+    followed.apply(link(2, TAG)).unwrap();
+    assert!(followed.0.backup_origin(NEW).is_some());
+
+    rig.apply(trash("clone", false));
+    assert_eq!(missing(&mut rig), "");
+    rig.apply(DeleteVolume {
+        volume: VolumeRef::Id(VolumeId(3)),
+        force: true,
+    });
+    assert!(!rig.state().volumes[&NEW].history.flatten);
+}
+
+#[test]
+fn deferred_lock_of_a_clone_is_set_when_its_deleted_origin_is_filled() {
+    use crate::state::command::Attach;
+    use crate::state::history::tests::clone;
+    use crate::state::volumes::trash::tests::retain;
+
+    let mut fixture = filling();
+    let layer = fixture.take(NEW, "s");
+    fixture.apply(clone(NEW, layer, "clone")).unwrap();
+    fixture.apply(retain("new")).unwrap();
+    let id = VolumeId(3);
+    let mut scheduled = fixture.ready(id, "auto");
+    scheduled.details.schedule = "daily".into();
+    scheduled.details.lock_ms = Some(60_000);
+    fixture.apply(scheduled).unwrap();
+    let is_locked = |fixture: &Fixture| {
+        let mut snapshots = fixture.0.volumes[&id].history.snapshots.values();
+        snapshots.any(|it| it.lock.is_some())
+    };
+    assert!(!is_locked(&fixture));
+
+    let worker = Attach {
+        volume: VolumeRef::Id(NEW),
+        repair_worker: true,
+        ..attach("new", 1, false)
+    };
+    fixture.apply(worker).unwrap();
+    let end = EndOrigin {
+        volume: VolumeRef::Id(NEW),
+        generation: fixture.0.volumes[&NEW].generation,
+        epochs: fixture.0.groups_of(NEW).map(|(_, group)| group.epoch).collect(),
+    };
+    fixture.apply(end).unwrap();
+    assert!(is_locked(&fixture));
+}

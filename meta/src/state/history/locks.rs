@@ -219,12 +219,13 @@ impl State {
     /// Sets the deferred locks that no flattening prevents any more (rule LK8). `before` has the volumes before the
     /// command.
     pub(in crate::state) fn follow_flattenings(&mut self, time_ms: u64, before: &Map<VolumeId, Volume>) {
-        let may_defer = |it: &Volume| it.history.flatten || it.trash.is_some();
+        // A deleted volume may still be filled, which defers the locks of its clones (rule IR8).
+        let has_ended = |old: &Volume, new: &Volume| match old.history.flatten {
+            true => !new.history.flatten || old.trash != new.trash,
+            false => old.trash.is_some() && old.trash != new.trash,
+        };
         let changes = self.volumes.changes_since(before);
-        let ended = changes.filter(|(_, old, new)| {
-            old.zip(*new)
-                .is_some_and(|(old, new)| may_defer(old) && (old.trash != new.trash || !may_defer(new)))
-        });
+        let ended = changes.filter(|(_, old, new)| old.zip(*new).is_some_and(|(old, new)| has_ended(old, new)));
         let ended = Vec::from_iter(ended.map(|(id, ..)| *id));
         for id in self.clones_of(ended.iter().copied()).into_iter().chain(ended) {
             // A lock would keep a deleted volume from being purged.

@@ -160,6 +160,18 @@ impl State {
         }
     }
 
+    /// Returns whether anybody can read the data of volume `id` without restoring something from the trash: through the
+    /// volume itself, one of its snapshots, or a clone.
+    pub(crate) fn is_readable(&self, id: VolumeId) -> bool {
+        let is_visible = |id: VolumeId| {
+            self.volumes.get(&id).is_some_and(|volume| {
+                let mut snapshots = volume.history.snapshots.values();
+                volume.trash.is_none() || (volume.is_retained() && snapshots.any(|it| it.kind == SnapshotKind::Live))
+            })
+        };
+        is_visible(id) || self.clones_of([id]).into_iter().any(is_visible)
+    }
+
     /// Resolves a name of the form `NAME~ID` to the deleted volume that is retained under it.
     pub(super) fn retained_as(&self, name: &str) -> Option<VolumeId> {
         let id = VolumeId(name.split_once('~')?.1.parse().ok()?);
@@ -186,6 +198,7 @@ impl State {
                     .and(Some(time_ms.saturating_add(self.settings.trash_keep_ms))),
                 when_unused: true,
             });
+            volume.history.flatten = false;
             volume.revise();
             let event = Event::new(time_ms, EventDetails::RetentionEnded).of_volume(id, &volume.name);
             self.log_event(event);
@@ -220,7 +233,8 @@ impl State {
             until_ms,
             when_unused,
         });
-        volume.history.flatten = false;
+        // Otherwise the snapshots and clones that retain the volume would depend on its backup forever (rule IR8).
+        volume.history.flatten &= is_retained && volume.is_filling();
         let by = match command.force {
             true => "`cairn volume delete --force`",
             false => "`cairn volume delete --when-unused`",

@@ -148,6 +148,28 @@ pub(super) fn a_volume_that_lost_its_schedule_is_reported_until_it_is_exempted(c
 }
 
 #[test]
+fn idle_volume_is_backed_up_again_after_a_sweep_finds_a_run_of_another_cluster() {
+    let (mut rig, mover) = with_schedule();
+    finish_job(&mut rig, done);
+    let own_run = rig.state().backups.series_in("s3", V).unwrap().run.clone();
+    for (number, settled_run, expected_jobs) in [(1, own_run.as_str(), 0), (2, "9", 1)] {
+        rig.apply(queue(number, order(JobKind::Sweep, "")));
+        let mut usage = measured("v", 1);
+        usage.settled_run = settled_run.into();
+        rig.apply(NoteUsage {
+            job: rig.state().backups.last_job,
+            series: [("series".into(), usage)].into(),
+            ..NoteUsage::default()
+        });
+        finish_job(&mut rig, done);
+        pass_with_mover(&mut rig, &mover, SCHEDULE_EVERY_S + 5);
+        let jobs = rig.state().backups.open.values();
+        let backups = jobs.filter(|job| job.spec.kind == JobKind::Backup);
+        assert_eq!(backups.count(), expected_jobs, "after run {settled_run}");
+    }
+}
+
+#[test]
 fn failed_backup_verification_is_reported_until_a_verification_succeeds() {
     let mut rig = with_volume();
     for (number, code, expected) in [

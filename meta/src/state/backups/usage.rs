@@ -214,7 +214,33 @@ impl State {
         if command.is_complete {
             usage.remove_older(store, command.job);
         }
+        if job.spec.kind == JobKind::Sweep {
+            let store = store.clone();
+            for (series, measured) in &command.series {
+                self.note_outside_change(&store, series, measured);
+            }
+        }
         Ok(Outcome::Done)
+    }
+
+    /// Makes the schedules back a volume up again if its series has a newer run than this cluster has confirmed. That
+    /// run may have deleted the backup for which the schedules skip the idle volume (rule ID7).
+    fn note_outside_change(&mut self, store: &str, series_id: &str, measured: &SeriesUsage) {
+        let Some(id) = self.names.get(&measured.volume).copied() else {
+            return;
+        };
+        let series = self.backups.series_in(store, id);
+        let has_newer_run = series.is_some_and(|it| it.id == series_id && it.run < measured.settled_run);
+        // A job commits its run in the store before it reports the run to the cluster.
+        let may_be_its_author = |spec: &JobSpec| {
+            spec.owner == Some(id)
+                && spec.store == store
+                && matches!(spec.kind, JobKind::Backup | JobKind::Delete | JobKind::Expire)
+        };
+        if has_newer_run && !self.backups.open.values().any(|job| may_be_its_author(&job.spec)) {
+            let series = self.backups.series_mut(store, id);
+            series.expect("it was just found").mark_incomplete();
+        }
     }
 
     pub(in crate::state) fn queue_sweep(

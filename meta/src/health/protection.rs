@@ -103,10 +103,14 @@ fn observed(cluster: &ClusterView<'_>, access: &Access, id: VolumeId, kind: Safe
             (Rpc::GetVolume, Vec::from_iter(all))
         }
         SafeguardKind::Snapshots => {
-            let all = [failing_schedule(cluster, id), lost(volume.losses.schedules)];
+            let all = [failing_schedule(cluster, id, kind), lost(volume.losses.schedules)];
             (Rpc::GetVolume, Vec::from_iter(all.into_iter().flatten()))
         }
-        SafeguardKind::Backups => (Rpc::ListSeries, backups::of_volume(cluster, id)),
+        SafeguardKind::Backups => {
+            let mut all = backups::of_volume(cluster, id);
+            all.extend(failing_schedule(cluster, id, kind));
+            (Rpc::ListSeries, all)
+        }
         SafeguardKind::Mirror => {
             let mirror = cluster.state.mirror_of(volume);
             let problems = mirror.map(|it| mirrors::of_mirror(cluster, it));
@@ -140,7 +144,9 @@ fn missing_replicas<'a>(cluster: &'a ClusterView<'_>, id: VolumeId) -> impl Iter
     })
 }
 
-fn failing_schedule(cluster: &ClusterView<'_>, id: VolumeId) -> Option<Problem> {
+/// A backup begins with a snapshot, so a snapshot that fails is a shortfall of each `kind` that has a schedule.
+fn failing_schedule(cluster: &ClusterView<'_>, id: VolumeId, kind: SafeguardKind) -> Option<Problem> {
+    cluster.state.requested_protection(id, kind)?;
     let (_, why) = cluster.leader.retention().failing().find(|(failed, _)| *failed == id)?;
     let code = match why.code {
         Code::QuotaExceeded => ProblemCode::TenantFull,
@@ -148,6 +154,6 @@ fn failing_schedule(cluster: &ClusterView<'_>, id: VolumeId) -> Option<Problem> 
     };
     Some(Problem::new(
         code,
-        format!("scheduled snapshots are failing: {}", why.message),
+        format!("scheduled {} are failing: {}", noun(kind), why.message),
     ))
 }

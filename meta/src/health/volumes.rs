@@ -342,7 +342,7 @@ pub(super) fn with_late_writes(cluster: &ClusterView<'_>, access: &Access) -> Ve
     problems.take(UNHEALTHY_MAX).collect()
 }
 
-/// Returns a problem if scheduled snapshots are failing for volumes that the caller may see.
+/// Returns a problem if the snapshots of schedules are failing for volumes that the caller may see.
 pub(super) fn failing_schedules(cluster: &ClusterView<'_>, access: &Access) -> Option<Problem> {
     let mut failing = cluster
         .leader
@@ -356,10 +356,16 @@ pub(super) fn failing_schedules(cluster: &ClusterView<'_>, access: &Access) -> O
         0 => String::new(),
         count => format!(" and {count} more"),
     };
+    let volume = &cluster.state.volumes()[&id];
+    let has_snapshots = cluster.state.snapshot_schedules(volume).next().is_some();
+    let what = match (has_snapshots, cluster.state.backup_schedules(id).is_empty()) {
+        (_, true) => "snapshots",
+        (false, false) => "backups",
+        (true, false) => "snapshots and backups",
+    };
     let message = format!(
-        "scheduled snapshots are failing for volume `{}`{more}: {}",
-        cluster.state.volumes()[&id].name,
-        why.message
+        "scheduled {what} are failing for volume `{}`{more}: {}",
+        volume.name, why.message
     );
     Some(Problem::new(ProblemCode::ScheduleFailing, message).with_extent(1 + others))
 }

@@ -2,6 +2,7 @@
 
 use cairn_api::Code;
 use cairn_api::ProblemCode;
+use cairn_api::admin::SafeguardKind;
 use cairn_api::internal::PollJobsRequest;
 use cairn_api::limits::DAMAGED_SERIES_MAX;
 use cairn_proto::level::Level;
@@ -9,7 +10,7 @@ use cairn_trust::Role;
 
 use super::{Case, Cured, SCHEDULE_EVERY_S, schedule, with_volume};
 use crate::leader::testing::{Rig, VERSION};
-use crate::limits::MOVER_LEASE_MS;
+use crate::limits::{MOVER_LEASE_MS, SCHEDULE_TIMEOUT_MS};
 use crate::state::access::Caller;
 use crate::state::backups::usage::tests::measured;
 use crate::state::backups::usage::{NoteUsage, StoreSpace};
@@ -18,6 +19,7 @@ use crate::state::backups::tests::{backup, done, failed, order, queue};
 
 use crate::state::backups::{Damage, FinishJob, JobKind};
 use crate::state::history::tests::V;
+use crate::state::tests::attach;
 use crate::state::volumes::labels::UpdateVolume;
 use crate::state::volumes::labels::tests::update;
 
@@ -167,6 +169,24 @@ fn idle_volume_is_backed_up_again_after_a_sweep_finds_a_run_of_another_cluster()
         let backups = jobs.filter(|job| job.spec.kind == JobKind::Backup);
         assert_eq!(backups.count(), expected_jobs, "after run {settled_run}");
     }
+}
+
+#[test]
+fn backup_that_gets_no_snapshot_is_a_shortfall_of_the_backups() {
+    let mut rig = with_volume();
+    let mover = rig.add_principal("mover", 100, Role::Mover);
+    super::stop_nodes(&mut rig, &[1, 2]);
+    rig.apply(attach("v", 1, false));
+    rig.apply(schedule(Some("s3")));
+    pass_with_mover(&mut rig, &mover, SCHEDULE_TIMEOUT_MS / 1000 + 5);
+    let mut found = super::protection::shortfalls(&mut rig, V);
+    found.retain(|(_, code)| *code == ProblemCode::ScheduleFailing);
+    assert_eq!(found, [(SafeguardKind::Backups, ProblemCode::ScheduleFailing)]);
+    let problem = super::problems(&mut rig, ProblemCode::ScheduleFailing).remove(0);
+    assert!(
+        problem.message.starts_with("scheduled backups are failing"),
+        "{problem:?}"
+    );
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn with_clone() -> Rig {
 
 /// Returns the shortfalls of volume `id`, and checks that the status has a problem with the code of each.
 #[track_caller]
-fn shortfalls(rig: &mut Rig, id: VolumeId) -> Vec<(SafeguardKind, ProblemCode)> {
+pub(super) fn shortfalls(rig: &mut Rig, id: VolumeId) -> Vec<(SafeguardKind, ProblemCode)> {
     let safeguards = rig.call(|leader, cx| of_volume(&leader.view(cx), &operator(), id));
     let mut all = Vec::new();
     for safeguard in &safeguards {

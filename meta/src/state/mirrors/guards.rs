@@ -165,7 +165,18 @@ impl State {
     }
 
     fn refuse_follower(&self, volume: &VolumeRef) -> Result<(), Refusal> {
-        self.find(volume).map_or(Ok(()), |(_, it)| it.check_not_follower())
+        let Ok((_, volume)) = self.find(volume) else {
+            return Ok(());
+        };
+        let Some(mirror) = self.mirror_of(volume).filter(|it| it.has_retired(volume)) else {
+            return volume.check_not_follower();
+        };
+        let message = format!(
+            "volume `{0}` is a retired copy in mirror `{1}`: run `cairn mirror remove {1} {0}` to make it an ordinary \
+             volume",
+            volume.name, mirror.name
+        );
+        Err(Refusal::new(Code::IsFollower, message))
     }
 
     fn check_tenant_has_no_mirror(&self, tenant: &str) -> Result<(), Refusal> {

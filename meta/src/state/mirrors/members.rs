@@ -362,6 +362,7 @@ impl State {
         let member = self.volumes[&id].mirror.as_ref();
         let is_incomplete = member.is_some_and(|it| it.is_follower && it.last.is_none());
         self.return_to_last_point(time_ms, mirror, id)?;
+        self.deselect_retired(mirror, id);
         self.unlink_member(time_ms, mirror, id);
         self.log_volume_event(
             id,

@@ -251,6 +251,14 @@ impl Mirror {
         }
     }
 
+    /// Returns whether the member `volume` is a copy that the primary no longer mirrors. A skipped volume is missing
+    /// from the last point too, and a recovered side can't distinguish the two.
+    fn has_retired(&self, volume: &Volume) -> bool {
+        let member = volume.mirror.as_ref();
+        self.role == MirrorRole::Follower
+            && member.is_some_and(|it| it.is_retired && !self.skipped.contains_key(&it.key))
+    }
+
     /// Returns the period in milliseconds whose writes a failover at the Unix time `now_ms` would lose.
     pub fn lag_ms(&self, now_ms: u64) -> u64 {
         // After the clock was set back, a lag of zero would stop the rounds and hide that.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use cairn_api::internal;
 use cairn_api::limits::MIRROR_VOLUMES_MAX;
 use cairn_api::names::{NO_BACKUP_LABEL, NO_LOCKS_LABEL, NO_SNAPSHOTS_LABEL};
+use cairn_proto::ids::VolumeId;
 
 use super::{Mirror, peer_invalid};
 use crate::limits::{MIRROR_LABEL_BYTES_MAX, TEXT_BYTES_MAX};
@@ -132,6 +133,22 @@ impl State {
             }
         }
         mirror.peer_policy = policy;
+    }
+
+    /// Removes the labels by which either side would add member `id` again, if the primary has removed or deleted its
+    /// volume (MR21). A copy with writes that the peer has never received keeps them, because it may be the only one.
+    pub(super) fn deselect_retired(&mut self, mirror: &Mirror, id: VolumeId) {
+        let volume = &self.volumes[&id];
+        if !mirror.has_retired(volume) || volume.last_point().is_some_and(|it| it.is_unreplicated) {
+            return;
+        }
+        for selector in [&mirror.settings.label, &mirror.peer_policy.label] {
+            if let Some((key, _)) = selector.split_once('=')
+                && self.volumes[&id].has_selector(selector)
+            {
+                self.member_mut(id).attributes.labels.remove(key);
+            }
+        }
     }
 
     /// Returns how the peer protected the member `volume` when it last was the primary.

@@ -6,7 +6,7 @@ use cairn_api::names::{NO_BACKUP_LABEL, NO_SNAPSHOTS_LABEL};
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::lacking;
-use super::operations::{add_member, recreate, remove_member, replace, select};
+use super::operations::{add_member, fail_back, fail_over, recreate, remove_member, replace, select};
 use super::sites::{DAY_MS, Protection, Sites, gold};
 use crate::limits::{LABELS_MAX, MIRROR_VACANCIES_MAX, TEXT_BYTES_MAX};
 use crate::state::backups::CancelJob;
@@ -56,6 +56,49 @@ fn removed_member_does_not_rejoin_from_the_trash() {
         assert_eq!((sites.is_protected(), lacking(&sites)), (is_member, vec![]));
         assert_eq!(remove_member(&mut sites).is_ok(), is_member);
     }
+}
+
+/// Returns sites whose follower has a retired copy of `t/gone`, which the mirror's label had selected.
+fn with_retired_copy() -> Sites {
+    let mut sites = Sites::new(Protection::MirrorByLabel);
+    sites.run(gold("t/gone")).unwrap();
+    sites.round().unwrap();
+    sites.run(trash("t/gone", false)).unwrap();
+    sites.round().unwrap();
+    sites
+}
+
+#[test]
+fn copy_of_a_deleted_volume_does_not_rejoin_by_its_label_after_a_switchover() {
+    let mut sites = with_retired_copy();
+    sites.switch_over().unwrap();
+    sites.name = "t/gone".into();
+    assert_eq!(lacking(&sites), []);
+    select(&mut sites, "tier=gold").unwrap();
+    sites.round().unwrap();
+    assert_eq!(sites.state().volumes[&sites.id()].mirror, None);
+}
+
+#[test]
+fn volume_that_the_peer_has_never_received_rejoins_by_its_label_after_a_failback() {
+    let mut sites = Sites::new(Protection::MirrorByLabel);
+    sites.run(gold("t/new")).unwrap();
+    select(&mut sites, "tier=gold").unwrap();
+    fail_over(&mut sites).unwrap();
+    fail_back(&mut sites).unwrap();
+    sites.round().unwrap();
+    sites.name = "t/new".into();
+    assert!(sites.state().volumes[&sites.id()].mirror.is_some());
+}
+
+#[test]
+fn refusal_to_delete_a_retired_copy_names_the_command_that_releases_it() {
+    let mut sites = with_retired_copy();
+    (sites.at, sites.name) = (1, "t/gone".into());
+    let refusal = sites.run(trash("t/gone", false)).unwrap_err();
+    assert!(refusal.message.contains("cairn mirror remove"), "{refusal}");
+    remove_member(&mut sites).unwrap();
+    sites.run(trash("t/gone", false)).unwrap();
 }
 
 #[test]

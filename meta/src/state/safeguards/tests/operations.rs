@@ -444,13 +444,13 @@ fn recreate_mirror(sites: &mut Sites) -> Result {
     sites.start_mirror()
 }
 
-fn fail_over(sites: &mut Sites) -> Result {
+pub(super) fn fail_over(sites: &mut Sites) -> Result {
     sites.run_at(1, sites.sites[1].promotion(true))?;
     sites.at = 1;
     Ok(())
 }
 
-fn fail_back(sites: &mut Sites) -> Result {
+pub(super) fn fail_back(sites: &mut Sites) -> Result {
     sites.run_at(0, sites.sites[0].demotion())?;
     sites.round()?;
     sites.switch_over()

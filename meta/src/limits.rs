@@ -311,6 +311,8 @@ pub const MIRROR_CHURN_PACE_MS: u64 = 120_000;
 pub const MIRROR_LABEL_BYTES_MAX: usize = 4096;
 /// Number of names, and of UUIDs, that a mirror remembers of its former members.
 pub const MIRROR_VACANCIES_MAX: usize = 128;
+/// Number of names for which the cluster remembers the schedules of the volume that had them.
+pub const FORMER_NAMES_MAX: usize = 256;
 /// Maximum number of sentences in which a dry run describes the protection that would end.
 pub const ENDINGS_NAMED_MAX: usize = 8;
 /// Number of mirrors whose devices the leader checks for free space each second.

@@ -180,6 +180,7 @@ impl State {
         }
         self.follow_identities(logged.time_ms, &before.volumes, &before.targets, outcome.as_deref_mut());
         self.follow_replacements(logged.time_ms, &before.volumes, outcome.as_deref_mut());
+        self.follow_names(&before.volumes);
         self.follow_admissions(&before.principals, logged);
         self.follow_guests(&before.volumes, &logged.command);
         if let Some(Outcome::Volume(id, _)) = outcome {

@@ -449,6 +449,8 @@ tables! {
         pub(crate) hosts: super::hosts::Hosts,
         pub(crate) sets: super::sets::SetState,
         pub(crate) settings: Settings,
+        /// The latest names that volumes with schedules have given up.
+        pub(crate) former_names: Map<String, super::safeguards::former_names::FormerName>,
         pub(crate) upkeep: super::schedules::upkeep::UpkeepState,
         pub(crate) usage_days: UsageDays,
         /// The I/O load of the last week.

@@ -141,6 +141,7 @@ impl State {
             // From the backup, or lost: these only record the past.
             versions: _,
             usage_days: _,
+            former_names: _,
             // Only for tests.
             test_level_noted_ms: _,
             planted: _,

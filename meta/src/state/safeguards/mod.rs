@@ -1,10 +1,11 @@
-//! Compares the protection that is requested for a volume with the protection that it has (rules PC1 to PC3 in
+//! Compares the protection that is requested for a volume with the protection that it has (rules PC1 to PC4 in
 //! `meta/DESIGN.md`). A *safeguard* is one kind of protection, and a *shortfall* is a difference.
 //!
 //! All of it is derived from the state, so no command can bypass it. `health/protection.rs` adds the shortfalls that
 //! only the leader can observe. `state/protection/` is another subject: it guards what a locked snapshot depends on.
 
 mod endings;
+pub mod former_names;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use cairn_api::names::{NO_BACKUP_LABEL, NO_LOCKS_LABEL, NO_SNAPSHOTS_LABEL};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::units::utc;
 
+use self::former_names::ScheduleKinds;
 use super::history::SnapshotKind;
 use super::model::{State, Volume};
 use super::protection::format_length;
@@ -129,7 +131,7 @@ impl State {
             (SafeguardKind::Mirror, uncopied_labels(volume)),
         ];
         let own = own.into_iter().filter_map(|(kind, text)| Some((kind, text?)));
-        let all = own.chain(self.schedules_left_at_peer(id, &schedules));
+        let all = own.chain(self.schedules_left_behind(id, &schedules));
         all.map(|(kind, text)| (kind, format!("volume `{}` {text}", volume.name)))
             .collect()
     }
@@ -184,39 +186,56 @@ impl State {
         })
     }
 
-    /// Returns the kinds of schedules that the member `id` had while the peer was the primary, and lacks here.
-    fn schedules_left_at_peer(&self, id: VolumeId, own: &BTreeMap<&str, &Schedule>) -> Vec<(SafeguardKind, String)> {
+    /// Returns the kinds of schedules that volume `id` lacks, although it had them while the peer of its mirror was the
+    /// primary, or the volume had them whose name it has taken.
+    fn schedules_left_behind(&self, id: VolumeId, own: &BTreeMap<&str, &Schedule>) -> Vec<(SafeguardKind, String)> {
         let volume = &self.volumes[&id];
-        let Some(peer) = self.peer_policy_of(volume).filter(|_| !volume.is_follower()) else {
+        if volume.is_follower() {
             return Vec::new();
+        }
+        let at_peer = self.peer_policy_of(volume).map(|it| ScheduleKinds {
+            has_snapshots: it.has_snapshots,
+            has_locks: it.has_locks,
+            has_backups: it.has_backups,
+        });
+        let of_predecessor = self.schedules_of_predecessor(id);
+        if at_peer.is_none() && of_predecessor.is_none() {
+            return Vec::new();
+        }
+        let history = |had: fn(ScheduleKinds) -> bool, what: &str| {
+            if at_peer.is_some_and(had) {
+                return Some(format!(
+                    "had scheduled {what} at the other side of its mirror, and has none here"
+                ));
+            }
+            let text = || format!("has replaced a volume that had scheduled {what}, and has none");
+            of_predecessor.is_some_and(had).then(text)
         };
         let has_snapshots = own.values().any(|it| it.store.is_none());
-        let lacks_locks = peer.has_locks && has_snapshots && own.values().all(|it| it.lock_ms.is_none());
+        let has_label = |(key, value): (&str, &str)| volume.attributes.labels.get(key).is_some_and(|it| it == value);
+        // Whoever declines the snapshots also declines their locks.
+        let lacks_locks =
+            (has_snapshots || !has_label(NO_SNAPSHOTS_LABEL)) && own.values().all(|it| it.lock_ms.is_none());
         let mut series = self.backups.series_of(id);
-        let lacks_backups = peer.has_backups
-            && own.values().all(|it| it.store.is_none())
+        let lacks_backups = own.values().all(|it| it.store.is_none())
             // The problem `backup-unscheduled` reports a volume that has had scheduled backups in this cluster too.
             && !series.any(|(_, it)| self.is_unscheduled(id, it));
+        let snapshots = history(|it| it.has_snapshots, "snapshots").filter(|_| !has_snapshots);
+        let locks = history(|it| it.has_locks, "locks").filter(|_| lacks_locks);
+        let backups = history(|it| it.has_backups, "backups").filter(|_| lacks_backups);
         let all = [
-            (
-                SafeguardKind::Snapshots,
-                peer.has_snapshots && !has_snapshots,
-                "snapshots",
-                NO_SNAPSHOTS_LABEL,
-            ),
-            (SafeguardKind::Locks, lacks_locks, "locks", NO_LOCKS_LABEL),
-            (SafeguardKind::Backups, lacks_backups, "backups", NO_BACKUP_LABEL),
+            (SafeguardKind::Snapshots, snapshots, NO_SNAPSHOTS_LABEL),
+            (SafeguardKind::Locks, locks, NO_LOCKS_LABEL),
+            (SafeguardKind::Backups, backups, NO_BACKUP_LABEL),
         ];
-        let lacking = all.into_iter().filter_map(|(kind, is_lacking, what, (key, value))| {
-            let is_confirmed = volume.attributes.labels.get(key).is_some_and(|it| it == value);
-            let text = || {
-                format!(
-                    "had scheduled {what} at the other side of its mirror, and has none here: add them with `cairn \
-                     schedule set`, or confirm this with `cairn volume set {} --label {key}={value}`",
-                    volume.name
-                )
-            };
-            (is_lacking && !is_confirmed).then(|| (kind, text()))
+        let lacking = all.into_iter().filter_map(|(kind, shortfall, (key, value))| {
+            let shortfall = shortfall.filter(|_| !has_label((key, value)))?;
+            let text = format!(
+                "{shortfall}: add them with `cairn schedule set`, or confirm this with `cairn volume set {} --label \
+                 {key}={value}`",
+                volume.name
+            );
+            Some((kind, text))
         });
         lacking.collect()
     }

@@ -6,9 +6,9 @@ use cairn_api::names::{NO_BACKUP_LABEL, NO_SNAPSHOTS_LABEL};
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::lacking;
-use super::operations::{add_member, fail_back, fail_over, recreate, remove_member, replace, select};
+use super::operations::{add_member, fail_back, fail_over, recreate, remove_member, replace, replace_by_clone, select};
 use super::sites::{DAY_MS, Protection, Sites, gold};
-use crate::limits::{LABELS_MAX, MIRROR_VACANCIES_MAX, TEXT_BYTES_MAX};
+use crate::limits::{FORMER_NAMES_MAX, LABELS_MAX, MIRROR_VACANCIES_MAX, TEXT_BYTES_MAX};
 use crate::state::backups::CancelJob;
 use crate::state::command::BeginPoint;
 use crate::state::mirrors::{MemberPolicy, PeerPolicy};
@@ -185,6 +185,38 @@ fn schedule_that_stayed_at_the_peer_is_reported_until_it_is_set_or_declined() {
         set_label(&mut sites, label);
         assert_eq!(lacking(&sites), []);
     }
+}
+
+#[test]
+fn replacement_without_the_schedule_of_its_predecessor_is_reported_until_it_is_set_or_declined() {
+    for (protection, kind, label) in [
+        (Protection::OwnSnapshots, SafeguardKind::Snapshots, NO_SNAPSHOTS_LABEL),
+        (Protection::OwnBackups, SafeguardKind::Backups, NO_BACKUP_LABEL),
+    ] {
+        let mut sites = Sites::new(protection);
+        replace_by_clone(&mut sites).unwrap();
+        add_member(&mut sites).unwrap();
+        assert_eq!(lacking(&sites), [kind]);
+        sites.set_schedule(true).unwrap();
+        assert_eq!(lacking(&sites), []);
+        sites.set_schedule(false).unwrap();
+        set_label(&mut sites, label);
+        assert_eq!(lacking(&sites), []);
+    }
+}
+
+#[test]
+fn replacement_stays_reported_while_other_volumes_give_up_more_names_than_the_cluster_remembers() {
+    let mut sites = Sites::new(Protection::OwnSnapshots);
+    replace_by_clone(&mut sites).unwrap();
+    add_member(&mut sites).unwrap();
+    let mut name = "t/old".to_string();
+    for number in 0..=FORMER_NAMES_MAX {
+        let old = std::mem::replace(&mut name, format!("t/{number}"));
+        sites.rename(&old, &name).unwrap();
+    }
+    assert_eq!(sites.state().former_names.len(), FORMER_NAMES_MAX);
+    assert_eq!(lacking(&sites), [SafeguardKind::Snapshots]);
 }
 
 #[test]

@@ -72,6 +72,11 @@ pub(super) const OPERATIONS: &[Operation] = &[
     row("volume resize", resize),
     row("volume rename; back", |it| rename(it, "t/x")).undo(|it| rename(it, "t/db")),
     row("volume rename, create under the old name", recreate).ends(&[Encryption, OwnSnapshots, OwnBackups]),
+    row("volume clone, exchange the names", replace_by_clone),
+    row(
+        "volume delete --when-unused, clone under the old name",
+        delete_and_clone,
+    ),
     row("volume set --remove-label; --label", |it| label(it, None)).undo(|it| label(it, Some("gold"))),
     row("volume set --label of another value; back", |it| label(it, Some("tin"))).undo(|it| label(it, Some("gold"))),
     row("volume set --replicas; back", |it| replicas(it, "t/db", 1))
@@ -224,6 +229,34 @@ pub(super) fn recreate(sites: &mut Sites) -> Result {
     sites.run(gold("t/db"))?;
     sites.name = "t/db".into();
     Ok(())
+}
+
+/// Creates a clone of [`DB`] with its encryption, but without its labels and schedules, as the CLI does.
+fn clone_as(sites: &mut Sites, name: &str) -> Result {
+    let mut volume = volume(name);
+    volume.settings.kek = Some("k".into());
+    let source = (DB, FIRST);
+    sites.run(CloneVolume { source, volume })?;
+    let id = sites.state().names[name];
+    sites.hold(id, |it| {
+        Command::from(SetVolumeKey {
+            volume: VolumeRef::Id(id),
+            generation: it.generation,
+            key: key("k"),
+        })
+    })
+}
+
+pub(super) fn replace_by_clone(sites: &mut Sites) -> Result {
+    clone_as(sites, "t/new")?;
+    sites.rename("t/db", "t/old")?;
+    sites.rename("t/new", "t/db")
+}
+
+fn delete_and_clone(sites: &mut Sites) -> Result {
+    sites.ask(retain("t/db"))?;
+    sites.announced.clear();
+    clone_as(sites, "t/db")
 }
 
 fn label(sites: &mut Sites, value: Option<&str>) -> Result {

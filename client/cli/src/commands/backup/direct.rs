@@ -233,7 +233,11 @@ fn series(id: &str) -> Result<SeriesId, Failure> {
 
 pub(super) async fn list(global: &Global, args: &List) -> Result<(), Failure> {
     let opened = args.direct.open(global, None, args.as_of).await?;
-    text::print_list(global.json, &opened.list(&args.place, args.volume.as_deref()).await?)
+    text::print_list(
+        global.json,
+        args,
+        &opened.list(&args.place, args.volume.as_deref()).await?,
+    )
 }
 
 pub(super) async fn export(global: &Global, args: &Export) -> Result<(), Failure> {

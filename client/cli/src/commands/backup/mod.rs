@@ -263,7 +263,7 @@ fn run_via_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failu
             }
             BackupCommand::List(args) => {
                 let all = list(meta, &args.place, args.volume.as_deref().unwrap_or(""), args.as_of).await?;
-                return text::print_list(json, &all);
+                return text::print_list(json, args, &all);
             }
             BackupCommand::Export(_) => unreachable!("an export needs no cluster"),
             BackupCommand::Jobs(args) => return jobs::list(meta, json, args).await,

@@ -148,24 +148,29 @@ pub(super) fn unreadable_error(all: &ListBackupsResponse) -> Option<Failure> {
 }
 
 /// Prints the list of backups, then returns an error if any series (the set of backups of one volume) was unreadable
-/// and is therefore missing from the list.
-pub(super) fn print_list(json: bool, all: &ListBackupsResponse) -> Result<(), Failure> {
+/// and is therefore missing from the list. `args` has the filters with which `all` was listed.
+pub(super) fn print_list(json: bool, args: &super::List, all: &ListBackupsResponse) -> Result<(), Failure> {
+    let has_all_volumes = args.volume.is_none() && args.place.series.is_none();
     output::show(json, &Json(all), || match all.backups.is_empty() {
         true if all.unreadable.is_empty() => NO_BACKUP.to_string(),
-        _ => table(&all.backups),
+        _ => table(&all.backups, has_all_volumes),
     })?;
     unreadable_error(all).map_or(Ok(()), Err)
 }
 
-fn table(backups: &[StoredBackup]) -> String {
+/// Marks incomplete sets only if `backups` `has_all_volumes`, because a filtered list lacks members of complete ones.
+fn table(backups: &[StoredBackup], has_all_volumes: bool) -> String {
+    let mut members = BTreeMap::<Option<&String>, u32>::new();
     let mut series = BTreeMap::<&str, BTreeSet<&str>>::new();
     for backup in backups {
         series.entry(backup.made_as()).or_default().insert(&backup.series);
+        *members.entry(backup.consistency_group_id.as_ref()).or_default() += 1;
     }
     let mut sorted = Vec::from_iter(backups);
     sorted.sort_by_key(|&it| &it.volume);
     let mut table = Table::new(&["BACKUP", "TAKEN", "SIZE", "DATA", "SCHEDULE", "NOTE"]).right(&[2, 3]);
     for it in sorted {
+        let (present, expected) = (members[&it.consistency_group_id.as_ref()], it.consistency_group_volumes);
         let notes = [
             it.damaged.then(|| "damaged".to_string()),
             (it.lost_bytes > 0).then(|| format!("{} lost", ByteSize(it.lost_bytes))),
@@ -174,6 +179,7 @@ fn table(backups: &[StoredBackup]) -> String {
                 .as_ref()
                 .filter(|_| it.set.is_none())
                 .map(|id| format!("consistency group {id:.8}")),
+            (has_all_volumes && present < expected).then(|| format!("incomplete ({present} of {expected} volumes)")),
             (it.made_as() != it.volume).then(|| format!("taken over by {}", it.volume)),
             it.foreign.then(|| format!("cluster {}", it.made_in())),
             (series[it.made_as()].len() > 1).then(|| format!("series {}", it.series)),
@@ -236,4 +242,26 @@ pub(super) fn outcome(job: &Job) -> String {
         .chain(&result.note)
         .flat_map(|line| [line, "\n"])
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_of_all_volumes_marks_the_sets_that_lack_a_member() {
+        let backups = [("a", "first"), ("b", "first"), ("a", "second")].map(|(volume, set)| StoredBackup {
+            series: volume.into(),
+            volume: volume.into(),
+            name: set.into(),
+            set: Some("web".into()),
+            consistency_group_id: Some(set.into()),
+            consistency_group_volumes: 2,
+            ..StoredBackup::default()
+        });
+        let text = table(&backups, true);
+        let marked = Vec::from_iter(text.lines().filter(|line| line.contains("incomplete (1 of 2 volumes)")));
+        assert!(marked.len() == 1 && marked[0].starts_with("a@second"), "{text}");
+        assert!(!table(&backups[..1], false).contains("incomplete"));
+    }
 }

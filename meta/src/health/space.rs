@@ -113,7 +113,7 @@ fn balance_of(state: &State, verdict: Option<&BalanceResult>) -> (BalanceState, 
 }
 
 fn problem(state: &State, pool: &space::Pool, shown: &Pool) -> Option<Problem> {
-    let has_space = space::percent(pool.used_bytes, pool.capacity_bytes) < NEARLY_FULL_PERCENT;
+    let has_space = pool.up_used_percent < NEARLY_FULL_PERCENT;
     let cure = match shown.balance() {
         BalanceState::Paused if has_space => {
             "Other devices have free space, but balancing is paused: run `cairn balance resume`"

@@ -73,6 +73,20 @@ fn full_device_that_stays_down_is_reported_only_as_down() {
     assert!(is_reported(&mut rig));
 }
 
+#[test]
+fn full_pool_does_not_promise_the_free_space_of_a_device_that_is_down() {
+    let mut rig = with_volume();
+    rig.stop_node(3);
+    for number in 1..=2 {
+        let disk = rig.disk(number);
+        disk.used_bytes = disk.capacity_bytes / 100 * (FULL_PERCENT + 1);
+    }
+    rig.pass(30);
+    let problems = all_problems(&mut rig);
+    let full = problems.iter().find(|it| it.code == "pool-full").unwrap();
+    assert!(full.message.contains("Add devices, or delete"), "{}", full.message);
+}
+
 pub(super) fn a_replica_on_the_wrong_medium_is_misplaced_until_a_suitable_device_is_added(case: Case) -> Cured {
     let mut rig = Rig::new(3);
     rig.apply(SetProfile {

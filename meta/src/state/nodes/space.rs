@@ -123,6 +123,8 @@ pub struct Pool {
     pub capacity_bytes: u64,
     /// Total bytes in use on the pool's devices.
     pub used_bytes: u64,
+    /// Used percentage of the devices that are up. No replica can move to the free space of the others.
+    pub up_used_percent: u64,
     /// Bytes of user data that can still be written to the pool, assuming that each byte is stored `replicas` times.
     pub writable_bytes: u64,
     /// Replica count assumed for `writable_bytes`: the default, or fewer if the pool has fewer devices.
@@ -237,10 +239,15 @@ impl State {
             .map(|(id, it)| it.used_bytes.saturating_sub(leftover(id)));
         let after_moves = fitting(|it| it.limit_bytes).saturating_sub(kept.fold(0, u64::saturating_add) / replicas);
         let is_draining = self.is_any_draining(devices);
+        let up_used_percent = percent(
+            sum(|it| if it.unresponsive { 0 } else { it.used_bytes }),
+            sum(|it| if it.unresponsive { 0 } else { it.capacity_bytes }),
+        );
         Some(Pool {
             medium: device.medium(),
             capacity_bytes: sum(|it| it.capacity_bytes),
             used_bytes,
+            up_used_percent,
             // Replicas moving off a draining device will consume some of the free space.
             writable_bytes: after_moves.max(if is_draining { 0 } else { fitting(|it| it.free_bytes) }),
             replicas,

@@ -48,6 +48,7 @@ impl State {
             let member = volume.membership_mut();
             if member.last.is_none_or(|it| it.id != chosen.id) {
                 std::mem::swap(&mut member.last, &mut member.fallback);
+                member.absent_name = None;
                 volume.revise();
             }
         }

@@ -246,6 +246,8 @@ impl State {
             key,
             is_follower: mirror.role == MirrorRole::Follower,
             is_retired: false,
+            is_skipped: false,
+            absent_name: None,
             last: None,
             fallback: None,
         }));
@@ -433,6 +435,9 @@ impl State {
         }
         self.unlink_member(time_ms, &mut mirror, id);
         mirror.skipped.extend(missing);
+        if mirror.role == MirrorRole::Recovered {
+            self.record_skipped_in_members(&mirror);
+        }
         self.store_mirror(time_ms, mirror);
     }
 }

@@ -204,9 +204,13 @@ record! {
         pub key: u64,
         /// Whether the volume takes no guests, because its contents may be half a round (MR5).
         pub is_follower: bool,
-        /// Whether the follower's last point lacks this member. Unless it is in [`Mirror::skipped`], the primary no
-        /// longer mirrors it.
+        /// Whether the follower's last point lacks this member. Unless it is skipped, the primary no longer mirrors it.
         pub is_retired: bool,
+        /// Whether the follower has this member in [`Mirror::skipped`].
+        pub is_skipped: bool,
+        /// The name of one volume that the last point lacks, and that is no member here. A descriptor has no room for
+        /// all such names.
+        pub absent_name: Option<String>,
         /// The state to which a follower's volume returns before it takes guests. `None` before its first point.
         pub last: Option<LastPoint>,
         /// The previous point, which a recovery needs if only some devices know the last one (MR17). A recovery that
@@ -228,6 +232,8 @@ record! {
         pub taken_ms: u64,
         /// The number of members in the point, by which a recovery notices a missing one.
         pub volumes: u32,
+        /// The number of volumes that the point has skipped (MR19).
+        pub skipped: u32,
         /// Whether the snapshot may have writes that the peer has never received (MR10).
         pub is_unreplicated: bool,
     }
@@ -411,6 +417,9 @@ impl State {
     }
 
     fn store_mirror(&mut self, time_ms: u64, mirror: Mirror) {
+        if mirror.role == MirrorRole::Follower {
+            self.record_skipped_in_members(&mirror);
+        }
         for id in mirror.members.values() {
             self.release_unused_snapshots(time_ms, &mirror, *id);
         }

@@ -207,6 +207,7 @@ impl State {
                 size_bytes: volume.size_bytes,
                 taken_ms: point.taken_ms,
                 volumes: members.len() as u32,
+                skipped: 0,
                 is_unreplicated,
             });
         }

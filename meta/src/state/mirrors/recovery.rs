@@ -5,6 +5,7 @@
 
 use cairn_api::limits::MIRROR_NAME_BYTES_MAX;
 use cairn_proto::ids::VolumeId;
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
 use super::points::point_name;
 use super::settings::default_size_limit;
@@ -20,6 +21,7 @@ impl Membership {
     pub(in crate::state) fn is_valid(&self) -> bool {
         is_name(&self.mirror.name, MIRROR_NAME_BYTES_MAX)
             && is_name(&self.peer, MIRROR_NAME_BYTES_MAX)
+            && self.absent_name.iter().all(|it| is_name(it, VOLUME_NAME_BYTES_MAX))
             && self
                 .last
                 .iter()
@@ -87,6 +89,7 @@ impl State {
         self.choose_recovered_point(&mirror);
         mirror.points = Vec::from_iter(self.complete_point(&mirror).ok());
         mirror.replicated = mirror.points.last().map(|it| (it.id, it.taken_ms));
+        mirror.skipped = self.skipped_from_members(&mirror);
         if !is_from_backup {
             mirror.settings.max_size_bytes = default_size_limit(self.mirror_bytes(&mirror));
         }

@@ -162,6 +162,8 @@ impl State {
                 self.return_to_last_point(time_ms, mirror, id)?;
                 let member = self.member_mut(id).membership_mut();
                 member.is_retired = false;
+                member.is_skipped = false;
+                member.absent_name = None;
                 member.last = None;
                 member.fallback = None;
             }
@@ -198,6 +200,8 @@ impl State {
                 state.take_final_point(time_ms, mirror)?;
                 state.keep_unreplicated(mirror);
                 state.set_role(mirror, MirrorRole::Follower);
+                // A recovered follower keeps its last point until the next round.
+                mirror.skipped = state.skipped_from_members(mirror);
                 state.log_mirror_event(time_ms, mirror, |mirror| EventDetails::MirrorDemoted {
                     mirror,
                     is_offer: false,

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use cairn_api::Code;
+use cairn_api::limits::MIRROR_VOLUMES_MAX;
 use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::planted::Planted;
 
 use super::{BeginPoint, Mirror, Point, RoundRef};
@@ -11,7 +13,10 @@ use crate::state::backups::{JobFailureReason, JobSpec};
 use crate::state::codec::record;
 use crate::state::history::OmittedVolumes;
 use crate::state::model::{State, Volume};
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Refusal, is_name};
+
+/// Stands for the name of a skipped volume that no descriptor has. It is not a valid name.
+const UNKNOWN_NAME: &str = "(unknown)";
 
 /// The volumes that a point lacks, by member key. A volume that could not become a member has its id as the key.
 pub type SkippedVolumes = BTreeMap<u64, SkippedVolume>;
@@ -190,11 +195,66 @@ impl State {
         id.is_some_and(|id| self.volumes[id].last_point().is_some())
     }
 
+    /// Copies what the follower's last point lacks into the memberships, so that the descriptors have it (MR19).
+    pub(super) fn record_skipped_in_members(&mut self, mirror: &Mirror) {
+        let absent = mirror
+            .skipped
+            .iter()
+            .filter(|(key, _)| !mirror.members.contains_key(key));
+        let absent_name = absent
+            .map(|(_, it)| &it.name)
+            .find(|it| is_name(it, VOLUME_NAME_BYTES_MAX));
+        for (key, id) in &mirror.members {
+            let old = self.volumes[id].mirror.as_deref().expect("invariant 1");
+            let mut new = old.clone();
+            new.is_skipped = new.is_retired && mirror.skipped.contains_key(key);
+            if let Some(last) = new.last.as_mut().filter(|_| !new.is_retired) {
+                last.skipped = mirror.skipped.len() as u32;
+                new.absent_name = absent_name.cloned();
+            }
+            if new == *old {
+                continue;
+            }
+            // No round attaches a member that the point lacks, so a repair worker must deliver its descriptor.
+            let is_urgent = new.is_skipped != old.is_skipped;
+            let volume = self.member_mut(*id);
+            *volume.membership_mut() = new;
+            match is_urgent {
+                true => volume.revise_urgently(),
+                false => volume.revise(),
+            }
+        }
+    }
+
+    /// Returns what the follower's last point lacks according to the memberships, which have no reasons.
+    pub(super) fn skipped_from_members(&self, mirror: &Mirror) -> SkippedVolumes {
+        let reason = || Refusal::new(Code::Recovering, "the reason was lost with the metadata");
+        let mut skipped = SkippedVolumes::new();
+        let (mut count, mut absent_name) = (0, None);
+        for (key, volume) in self.mirror_members(mirror) {
+            let member = volume.mirror.as_deref().expect("invariant 1");
+            if member.is_skipped {
+                skipped.insert(key, SkippedVolume::of(volume, reason()));
+            } else if let Some(last) = member.last.filter(|_| !member.is_retired) {
+                count = count.max(last.skipped as usize);
+                absent_name = absent_name.or(member.absent_name.as_deref());
+            }
+        }
+        let absent = count.min(MIRROR_VOLUMES_MAX).saturating_sub(skipped.len());
+        for key in (0..).filter(|key| !mirror.members.contains_key(key)).take(absent) {
+            let name = absent_name.take().unwrap_or(UNKNOWN_NAME).to_string();
+            let reason = reason().into();
+            skipped.insert(key, SkippedVolume { name, reason });
+        }
+        skipped
+    }
+
     /// Returns the point that a follower keeps when it commits one that lacks the `skipped` volumes (MR20).
     pub(super) fn point_to_keep(&self, mirror: &Mirror, skipped: &SkippedVolumes) -> Option<Point> {
         let has_gap = |skipped: &SkippedVolumes| skipped.keys().any(|key| self.is_left_behind(mirror, skipped, *key));
         let kept = match has_gap(&mirror.skipped) {
-            true => mirror.points.first(),
+            // A recovery keeps only the last point.
+            true => mirror.points.first().filter(|_| mirror.points.len() > 1),
             false => mirror.points.last(),
         };
         kept.filter(|_| has_gap(skipped)).cloned()

@@ -649,7 +649,7 @@ fn largest_volume_record_is_recovered_from_its_descriptor() {
     full.guests.lost.clone_from(&old.guests.lost);
     full.history.snapshots.clear();
     let descriptor = full.descriptor(V, &cairn_trust::generate_key(), Default::default(), Default::default());
-    let mirror_names = 2 * cairn_api::limits::MIRROR_NAME_BYTES_MAX;
+    let mirror_names = 2 * cairn_api::limits::MIRROR_NAME_BYTES_MAX + cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
     let lock_spans = 16 * crate::state::history::LockSpan::BYTES;
     assert!(descriptor.body().len() + mirror_names + lock_spans <= cairn_proto::descriptor::BODY_BYTES_MAX);
 }

@@ -226,3 +226,48 @@ fn follower_releases_its_last_members_without_a_round_if_the_primary_has_none() 
     site.apply(attach("w", 7, false)).unwrap();
     site.copy_point(2, &["x"]);
 }
+
+#[test]
+fn recovered_follower_knows_what_its_last_point_lacks() {
+    let early = follower();
+    let mut old = follower();
+    let mut begin = old.claim_round(2, &["v", "w", "x", "y"]);
+    for name in *b"wxy" {
+        begin.volumes.get_mut(&name.into()).unwrap().size_bytes = 200 * GIB;
+    }
+    old.copy_as_begun(begin);
+    let lacking = |site: &Fixture| {
+        let Mirror { skipped, members, .. } = site.mirror();
+        BTreeMap::from_iter(
+            skipped
+                .iter()
+                .map(|(key, it)| (it.name.clone(), members.contains_key(key))),
+        )
+    };
+    let expected = [("(unknown)", false), ("w", true), ("x", false)];
+    let expected = BTreeMap::from(expected.map(|(name, has_copy)| (name.to_string(), has_copy)));
+    for backup in [&early.0, &State::default()] {
+        let mut site = recovered(backup, [&old, &old], &[]);
+        assert_eq!(lacking(&site), expected);
+
+        let mut promoted = Fixture(site.0.clone());
+        promoted.apply(promoted.promotion(true)).unwrap();
+        assert_eq!(promoted.mirror().members.len(), 2, "a skipped member is not retired");
+
+        site.apply(site.demotion()).unwrap();
+        assert_eq!(lacking(&site), expected);
+        site.copy_without_w(3);
+        assert_eq!(site.point_ids(), [3], "point 2 lacks `w` too, so it is of no use");
+    }
+}
+
+#[test]
+fn recovered_follower_distinguishes_a_member_that_was_retired_after_it_was_skipped() {
+    let mut old = follower();
+    old.copy_without_w(2);
+    let revision = old.0.volumes[&W].revision;
+    old.copy_point(3, &["v"]);
+    assert!(old.0.volumes[&W].revision_needed > revision);
+    let site = recovered(&State::default(), [&old, &old], &[]);
+    assert!(site.mirror().skipped.is_empty() && site.0.volumes[&W].is_retired());
+}

@@ -597,8 +597,8 @@ pub const REBUILD_AFTER_MS_MAX: u64 = 30 * 86_400_000;
 pub const ABSENCE_STEP_MS: u64 = 5000;
 /// Time for which the record of a removed or replaced device is kept.
 pub const GONE_KEPT_MS: u64 = 30 * 86_400_000;
-/// Time for which the restart reservation taken by `cairn upgrade wait` lasts. A reservation is a host's permission to
-/// restart its servers during a rolling upgrade.
+/// Time for which the restart reservation taken by `cairn upgrade wait` keeps a node in maintenance. A reservation is a
+/// host's permission to restart its servers during a rolling upgrade.
 pub const RESTART_RESERVED_MS: u64 = 15 * 60_000;
 /// Time for which a restarted node must be up before another may restart. Lets clients reconnect to it and report the
 /// state of their replicas.

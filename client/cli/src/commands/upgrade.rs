@@ -23,7 +23,7 @@ pub(crate) struct UpgradeArgs {
 
 #[derive(Subcommand, Debug)]
 enum UpgradeCommand {
-    /// Wait until a host can safely restart, and reserve its restart for 15 minutes
+    /// Wait until a host can safely restart, and reserve its restart
     #[command(
         after_help = "Other hosts wait to restart until you pass --done, and this host's storage node and metadata \
              server have restarted.\n\nExamples:\n  cairn upgrade wait host-1\n  cairn upgrade wait host-1 --done"
@@ -80,11 +80,10 @@ pub(crate) fn run(global: &Global, args: &UpgradeArgs) -> Result<(), Failure> {
             let doing = format!("reserve a restart slot for host `{}`", args.host);
             let restart = call(global, &doing, async |meta| wait(meta, args, global.json).await)?;
             output::show(global.json, &Json(&restart), || match restart.until_unix_ms {
-                Some(until) => format!(
-                    "safe to restart {} now; the restart slot is reserved until {}\nAfterwards, run `cairn \
+                Some(_) => format!(
+                    "safe to restart {} now; the restart slot is reserved\nOther hosts wait until you run `cairn \
                      upgrade wait {} --done`.\n",
                     restart.processes.join(" and "),
-                    utc(until),
                     args.host
                 ),
                 None => format!("host `{}` can restart without reserving a restart slot\n", args.host),

@@ -217,6 +217,7 @@ fn restart_reservations_never_overlap_on_a_host_a_replica_group_or_the_raft_grou
         .unwrap();
     assert!(!fixture.0.is_in_maintenance(&device(2)));
     fixture.apply(reserve(9, &[Server::Meta(1)])).unwrap();
+    fixture.apply(done(&[Server::Meta(1)])).unwrap();
     fixture.apply(fixture.0.due_expiry(1005).unwrap()).unwrap();
     fixture.apply(reserve(10, &host(2))).unwrap();
 }
@@ -252,6 +253,39 @@ fn reservation_is_ended_by_its_caller_and_not_by_a_crash_or_the_end_of_a_mainten
         in_container.apply(hook).unwrap();
         in_container.apply(crash).unwrap();
         in_container.apply(reserve(8, &[other])).unwrap();
+    }
+}
+
+#[test]
+fn overdue_reservation_ends_the_maintenance_but_lets_no_other_host_stop() {
+    let maintenance = SetMaintenance {
+        node: NodeId(2),
+        duration_ms: 1000,
+        force: false,
+        unresponsive: Vec::new(),
+    };
+    for (own, other, restart) in [
+        (storage(1), storage(2), node_at(1, OLD)),
+        (Server::Meta(1), Server::Meta(2), member_at(1, OLD)),
+    ] {
+        let mut fixture = ready();
+        fixture.apply(joiner(2, NEW)).unwrap();
+        fixture.apply(reserve(7, &[own])).unwrap();
+        fixture.apply(fixture.0.due_expiry(1005).unwrap()).unwrap();
+        assert!(!fixture.0.is_in_maintenance(&device(1)));
+        assert_eq!(fixture.0.due_expiry(u64::MAX), None);
+        let refusal = fixture.apply(reserve(8, &[other])).unwrap_err();
+        assert!(refusal.message.contains("--cancel"), "{refusal}");
+        if own == storage(1) {
+            let refusal = fixture.apply(maintenance.clone()).unwrap_err();
+            assert!(refusal.message.contains("--cancel"), "{refusal}");
+        }
+
+        // The late caller is done before the cluster knows of the new process.
+        fixture.apply(done(&[own])).unwrap();
+        assert_eq!(fixture.0.due_expiry(1006), None);
+        fixture.apply(restart).unwrap();
+        fixture.apply(reserve(8, &[other])).unwrap();
     }
 }
 

@@ -336,7 +336,7 @@ impl State {
     /// nothing has expired.
     pub fn due_expiry(&self, now_ms: u64) -> Option<Expire> {
         let (nodes, devices) = self.expired(now_ms);
-        let is_unused = self.upgrade.reserved.values().any(|it| it.until_ms <= now_ms);
+        let is_unused = self.has_expired_reservation(now_ms);
         (is_unused || !nodes.is_empty() || !devices.is_empty()).then_some(Expire { now_ms })
     }
 
@@ -360,7 +360,7 @@ impl State {
 
     pub(super) fn expire(&mut self, time_ms: u64, command: &Expire) -> Result<Outcome, Refusal> {
         let (nodes, devices) = self.expired(command.now_ms);
-        self.upgrade.reserved.retain(|_, it| it.until_ms > command.now_ms);
+        self.expire_reservations(command.now_ms);
         for id in nodes {
             self.end_maintenance(time_ms, id, EventCause::MaintenanceExpired);
         }

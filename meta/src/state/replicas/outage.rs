@@ -27,9 +27,9 @@ pub struct Outage<'a, F> {
 impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
     /// Computes the effect of stopping `devices`, by counting the replicas that remain.
     ///
-    /// A replica remains if it is in sync, `is_sound` is true for it, its device is active, and its node is not in
-    /// maintenance. A group needs enough replicas to acknowledge a write, and enough for the next client that attaches
-    /// to fence the previous one.
+    /// A replica remains if it is in sync, `is_sound` is true for it, its device is active, and its node is neither in
+    /// maintenance nor reserved for a restart. A group needs enough replicas to acknowledge a write, and enough for the
+    /// next client that attaches to fence the previous one.
     pub fn new(state: &'a State, devices: impl IntoIterator<Item = DeviceId>, is_sound: F) -> Self {
         let mut outage = Outage {
             stopped: BTreeSet::new(),
@@ -94,7 +94,7 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
             group.listed_devices().filter(is_absent)
         });
         let device = absent.next()?;
-        Some(match state.is_in_maintenance(device) {
+        Some(match state.may_device_stop(device) {
             true => format!(
                 "wait until {}",
                 state.describe_maintenance_end(state.devices[device].node)
@@ -110,7 +110,7 @@ impl<'a, F: Fn(GroupId, &DeviceId) -> bool> Outage<'a, F> {
         self.state.groups[&id].in_sync.iter().filter(move |member| {
             !self.devices.contains(member)
                 && self.state.devices[*member].state == DeviceState::Active
-                && !self.state.is_in_maintenance(member)
+                && !self.state.may_device_stop(member)
                 && (self.is_sound)(id, member)
         })
     }

@@ -43,6 +43,13 @@ pub const BACKUPS_MAX: usize = 1000;
 /// Number of backups of one series beyond which retention drops those of incomplete sets, oldest first (VS6). It
 /// leaves room below [`BACKUPS_MAX`], so that a disk whose jobs always fail does not stop the backups of the others.
 pub const RETAINED_BACKUPS_MAX: usize = 900;
+/// Number of scheduled backups of one series at which a further one displaces an older one (BK19). The rest of the
+/// catalog stays free for manual backups.
+pub const SCHEDULED_BACKUPS_MAX: usize = 950;
+/// Maximum number of manual backups of one series. Nothing displaces them, so they must leave room for schedules.
+pub const MANUAL_BACKUPS_MAX: usize = 900;
+const _: () = assert!(RETAINED_BACKUPS_MAX < SCHEDULED_BACKUPS_MAX && SCHEDULED_BACKUPS_MAX < BACKUPS_MAX);
+const _: () = assert!(MANUAL_BACKUPS_MAX < BACKUPS_MAX);
 /// Time in milliseconds for which retention spares the backups of another cluster, from the first backup after a
 /// take-over (ID3): 30 days.
 pub const FOREIGN_BACKUPS_SPARED_MS: u64 = 30 * 86_400_000;

@@ -1,7 +1,7 @@
 //! Operations on a series, the backups of one volume in a store: lookup, retention (BK11), deletion, and change of
 //! owner (BK14).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_calendar::{RestorePoint, TimeRules};
 use cairn_proto::planted::Planted;
@@ -9,7 +9,9 @@ use cairn_proto::units::utc;
 
 use crate::error::join_truncated;
 use crate::format::catalog::Adoption;
-use crate::limits::{BACKUPS_MAX, CLOCK_ERROR_MS, RETAINED_BACKUPS_MAX, STORE_REQUESTS_MAX};
+use crate::limits::{
+    BACKUPS_MAX, CLOCK_ERROR_MS, MANUAL_BACKUPS_MAX, RETAINED_BACKUPS_MAX, SCHEDULED_BACKUPS_MAX, STORE_REQUESTS_MAX,
+};
 use crate::store::check_texts;
 use crate::window::Window;
 use crate::{Backup, Catalog, Error, ErrorKind, Label, Owner, Result, RunId, SeriesId, SetState, Store, Uuid};
@@ -276,17 +278,59 @@ impl Catalog {
             .hint("Choose another name."));
         }
 
-        if self.backups.len() - dropped.len() >= BACKUPS_MAX {
-            return Err(Error::new(
-                ErrorKind::Refused,
-                format!("{volume} has reached the limit of {BACKUPS_MAX} backups in this store"),
-            )
-            .hint("Delete some with `cairn backup delete`."));
+        let is_scheduled = backup.label.schedule.is_some();
+        if is_scheduled && !self.has_room_for_schedules(&dropped) {
+            dropped.extend(self.most_dispensable(&backup, &dropped));
+        }
+        let manual = self.backups.iter().filter(|it| it.label.schedule.is_none()).count();
+        if self.backups.len() - dropped.len() >= BACKUPS_MAX || (!is_scheduled && manual >= MANUAL_BACKUPS_MAX) {
+            let what = format!(
+                "{volume} has reached the limit of {BACKUPS_MAX} backups in this store, or that of \
+                 {MANUAL_BACKUPS_MAX} without a schedule"
+            );
+            return Err(Error::new(ErrorKind::Refused, what).hint("Delete some with `cairn backup delete`."));
         }
         self.backups.retain(|older| !dropped.contains(&older.label.name));
         self.backups.push(backup);
         (self.unfinished, self.adopted) = (None, None);
         Ok(dropped)
+    }
+
+    /// Returns whether a scheduled backup fits without displacing another one, once the `dropped` backups are gone.
+    pub(crate) fn has_room_for_schedules(&self, dropped: &[String]) -> bool {
+        let scheduled = self.backups.iter().filter(|it| it.label.schedule.is_some()).count();
+        self.backups.len() - dropped.len() < BACKUPS_MAX
+            && scheduled.saturating_sub(dropped.len()) < SCHEDULED_BACKUPS_MAX
+    }
+
+    /// Selects the scheduled backup that gives way to `new` in a full series (BK19): one of an incomplete set, or else
+    /// one of the schedule that has the most, and the oldest of those. Backups of other clusters come last.
+    fn most_dispensable(&self, new: &Backup, dropped: &[String]) -> Option<String> {
+        let mut by_schedule = BTreeMap::<&str, Vec<&Backup>>::new();
+        for backup in self.backups.iter().chain([new]) {
+            if let Some(schedule) = &backup.label.schedule
+                && !dropped.contains(&backup.label.name)
+            {
+                by_schedule.entry(schedule).or_default().push(backup);
+            }
+        }
+        let is_incomplete = |it: &Backup| it.label.set.is_some() && it.set_state == SetState::Incomplete;
+        let mut candidates = Vec::new();
+        for own in by_schedule.values() {
+            let newest = |is_wanted: &dyn Fn(&Backup) -> bool| own.iter().rposition(|it| is_wanted(it));
+            let essential = [
+                newest(&|_| true),
+                newest(&Backup::is_intact),
+                newest(&|it| it.set_state == SetState::Complete),
+                newest(&|it| it.set_state == SetState::Unknown),
+            ];
+            let others = own.iter().enumerate().filter(|(at, _)| !essential.contains(&Some(*at)));
+            candidates.extend(others.map(|(at, it)| {
+                let rank = (!self.is_foreign(it), is_incomplete(it), own.len() - at);
+                (rank, &it.label.name)
+            }));
+        }
+        candidates.into_iter().max().map(|(_, name)| name.clone())
     }
 
     /// Records what the cluster knows about the sets of the backups before `new`. Only the cluster knows that a set is

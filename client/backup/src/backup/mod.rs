@@ -108,6 +108,9 @@ impl Store {
     }
 }
 
+const FULL_SERIES_WARNING: &str = "the series is full, so each scheduled backup displaces an older one: keep fewer, or \
+    delete some with `cairn backup delete`";
+
 impl BackupRequest {
     fn check(&self) -> Result<()> {
         let BackupRequest {
@@ -181,6 +184,9 @@ impl Job<'_> {
                     .await?;
             }
             if let Some(backup) = request.listed_in(&catalog).cloned() {
+                if !catalog.has_room_for_schedules(&[]) {
+                    warnings.push(FULL_SERIES_WARNING.to_string());
+                }
                 return Ok(BackupOutcome {
                     catalog,
                     backup,

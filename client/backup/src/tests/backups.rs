@@ -264,6 +264,58 @@ fn incomplete_sets_of_two_schedules_do_not_fill_the_catalog() {
     assert!(kept.iter().copied().eq((2..600).chain(898..1200)), "{kept:?}");
 }
 
+/// Adds `count` backups of `schedule` whose retention keeps them all. Returns the names of those that have given way.
+fn add_many(catalog: &mut Catalog, schedule: Option<&str>, count: usize) -> crate::Result<Vec<String>> {
+    let mut dropped = Vec::new();
+    for _ in 0..count {
+        let last = catalog.backups.last();
+        let number = last.map_or(0, |it| it.label.taken_unix_ms + 1);
+        let label = Label {
+            name: number.to_string(),
+            taken_unix_ms: number,
+            schedule: schedule.map(Into::into),
+            ..Label::default()
+        };
+        let backup = Backup {
+            label,
+            ..Backup::default()
+        };
+        dropped.extend(catalog.add(backup, None)?);
+    }
+    Ok(dropped)
+}
+
+#[test]
+fn scheduled_backup_displaces_the_oldest_of_the_largest_schedule_in_a_full_series() {
+    let mut catalog = Catalog::default();
+    for (schedule, count) in [
+        (None, 1),
+        (Some("yearly"), 3),
+        (Some("removed"), 900),
+        (Some("new"), 47),
+    ] {
+        assert!(add_many(&mut catalog, schedule, count).unwrap().is_empty());
+    }
+    assert_eq!(add_many(&mut catalog, Some("new"), 2).unwrap(), ["4", "5"]);
+    assert!(add_many(&mut catalog, None, 49).unwrap().is_empty());
+    fails(add_many(&mut catalog, None, 1), ErrorKind::Refused, &["limit"]);
+
+    // Backup 1 is the last complete set of its schedule, and the set of backup 2 is incomplete.
+    for (at, state) in [(1, SetState::Complete), (2, SetState::Incomplete)] {
+        (catalog.backups[at].label.set, catalog.backups[at].set_state) = (Some("web".into()), state);
+    }
+    assert_eq!(add_many(&mut catalog, Some("new"), 2).unwrap(), ["2", "6"]);
+    assert_eq!(catalog.backups.len(), BACKUPS_MAX);
+}
+
+#[test]
+fn manual_backups_leave_room_for_schedules_and_never_give_way() {
+    let mut catalog = Catalog::default();
+    add_many(&mut catalog, None, 900).unwrap();
+    fails(add_many(&mut catalog, None, 1), ErrorKind::Refused, &["limit"]);
+    assert_eq!(add_many(&mut catalog, Some("daily"), 102).unwrap(), ["900", "901"]);
+}
+
 #[test]
 fn retention_keeps_the_last_complete_backup_set_of_a_group() {
     let mut site = Site::new(1);

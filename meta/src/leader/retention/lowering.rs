@@ -577,4 +577,30 @@ mod tests {
         assert_eq!(fixture.refused(own(Some(in_store(newest(501))))), Code::TooMany);
         fixture.apply(own(Some(in_store(newest(500))))).unwrap();
     }
+
+    #[test]
+    fn schedule_of_the_cluster_must_fit_with_those_of_a_volume_and_of_its_other_labels() {
+        let labelled = |key: &str, keep| {
+            let (key, value) = (key.to_string(), "yes".to_string());
+            let selector = Selector::Label {
+                key: key.clone(),
+                value,
+            };
+            let schedule = in_store(newest(keep));
+            ChangeSchedules {
+                schedules: [(key, Some(ClusterSchedule { selector, schedule }))].into(),
+            }
+        };
+        let mut fixture = Fixture::with_volume();
+        let labels = ["a", "b"].map(|key| (key.to_string(), Some("yes".to_string())));
+        fixture
+            .apply(update("v", |it| it.settings.labels = labels.into()))
+            .unwrap();
+        fixture.apply(own(Some(in_store(newest(300))))).unwrap();
+        assert_eq!(fixture.refused(labelled("a", 601)), Code::TooMany);
+        fixture.apply(labelled("a", 300)).unwrap();
+        assert_eq!(fixture.refused(labelled("b", 301)), Code::TooMany);
+        fixture.apply(labelled("b", 300)).unwrap();
+        fixture.apply(labelled("c", 900)).unwrap();
+    }
 }

@@ -19,7 +19,7 @@ fn require(condition: bool, message: &str) -> Result<(), Refusal> {
 }
 
 /// Checks that the schedules `new` of one volume keep at most `SCHEDULE_BACKUPS_MAX` backups in each store, or no more
-/// than the schedules `old` that they replace. All backups of a series share one catalog, and stop when that is full.
+/// than the schedules `old` that they replace. All backups of a series share one catalog, which has a limit.
 pub(in crate::state) fn check_backups_fit(old: &[&Schedule], new: &[&Schedule]) -> Result<(), Refusal> {
     for store in new.iter().filter_map(|it| it.store.as_ref()) {
         let kept = |all: &[&Schedule]| {

@@ -120,6 +120,18 @@ record! {
     }
 }
 
+/// Returns the own schedules of `volume`, and those of `shared` that select it and have other names.
+fn schedules_among<'a>(
+    shared: &'a BTreeMap<String, ClusterSchedule>,
+    volume: &'a Volume,
+) -> BTreeMap<&'a str, &'a Schedule> {
+    let selecting = shared.iter().filter(|(_, it)| it.selector.selects(volume));
+    let all = selecting
+        .map(|(name, it)| (name, &it.schedule))
+        .chain(&volume.attributes.schedules);
+    all.map(|(name, schedule)| (name.as_str(), schedule)).collect()
+}
+
 impl Selector {
     /// Returns whether the selector includes all that `other` does.
     fn includes(&self, other: &Selector) -> bool {
@@ -155,12 +167,7 @@ impl State {
 
     /// Like [`schedules_of`](Self::schedules_of), but includes the resting schedules of a follower.
     pub(in crate::state) fn configured_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, &'a Schedule> {
-        let shared = self.cluster_schedules().iter();
-        let selecting = shared.filter(|(_, it)| it.selector.selects(volume));
-        let all = selecting
-            .map(|(name, it)| (name, &it.schedule))
-            .chain(&volume.attributes.schedules);
-        all.map(|(name, schedule)| (name.as_str(), schedule)).collect()
+        schedules_among(self.cluster_schedules(), volume)
     }
 
     /// Iterates over the schedules of `volume` that keep snapshots, as opposed to making backups.
@@ -218,6 +225,24 @@ impl State {
                     Vec::from_iter(meeting.map(|it| &it.schedule))
                 });
                 check_backups_fit(&before, &after)?;
+            }
+        }
+        // Several labels of a volume, or its own schedules, combine schedules whose selectors do not.
+        let changed = Vec::from_iter(
+            command
+                .schedules
+                .values()
+                .flatten()
+                .filter(|it| it.schedule.store.is_some()),
+        );
+        for id in self.watchlist().schedulable.iter().filter(|_| !changed.is_empty()) {
+            let volume = &self.volumes[id];
+            if changed.iter().any(|it| it.selector.selects(volume)) {
+                let [before, after] = [self.cluster_schedules(), &new].map(|all| schedules_among(all, volume));
+                check_backups_fit(
+                    &Vec::from_iter(before.into_values()),
+                    &Vec::from_iter(after.into_values()),
+                )?;
             }
         }
         let old = std::mem::replace(&mut self.settings.schedules, new);

@@ -1,9 +1,9 @@
-//! Decides which notifications and heartbeats to send, and when to retry them (rules NT4 and NT5).
+//! Decides which notifications and heartbeats to send, and when to retry them (rules NT4, NT5 and NT7).
 //!
 //! The server polls [`Leader::due_deliveries`], sends each delivery on a task of its own, and passes the outcome to
 //! [`Leader::handle_delivery_result`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::admin::{self, NotificationKind};
@@ -33,11 +33,29 @@ pub struct Delivery {
     purpose: Purpose,
 }
 
+/// The reason why a delivery has failed.
+#[derive(Clone, Debug)]
+pub struct DeliveryError {
+    /// A description, which must not contain the receiver's secret.
+    pub message: String,
+    /// Whether the receiver has responded with an error that the content may have caused.
+    pub is_rejection: bool,
+}
+
+impl<T: Into<String>> From<T> for DeliveryError {
+    fn from(message: T) -> DeliveryError {
+        DeliveryError {
+            message: message.into(),
+            is_rejection: false,
+        }
+    }
+}
+
 /// The progress that a successful delivery makes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
-    /// The queued notifications up to this id are delivered.
-    Queued(u64),
+    /// The queued notifications of the delivery are delivered.
+    Queued,
     Heartbeat,
     /// The receiver has learned of an outage that began at this Unix time in milliseconds.
     OutageStart(u64),
@@ -50,14 +68,27 @@ enum Purpose {
 struct Progress {
     /// Earliest time of the next delivery. While one is under way, the time at which its result counts as lost.
     next_at: Time,
-    /// Id of the newest queued notification that the receiver has accepted from this server.
-    delivered_through: u64,
+    /// Ids of the queued notifications that the receiver has accepted from this server, or that are given up.
+    finished: BTreeSet<u64>,
+    /// Those of them that are given up, each with the receiver's last error.
+    given_up: BTreeMap<u64, String>,
+    /// The queued notifications that were part of a rejected delivery. Each is sent alone.
+    suspects: BTreeMap<u64, Suspect>,
     /// Number of consecutive failures.
     failures: u32,
     /// The state of the receiver according to the deliveries of this term, once they show it.
     outcome: Option<Result<(), String>>,
     /// Start of the outage that the receiver has learned of from this server, as Unix time in milliseconds.
     reported_outage_ms: Option<u64>,
+}
+
+/// A notification whose content may be the reason for a rejection.
+#[derive(Debug, Default)]
+struct Suspect {
+    /// Number of times that it was rejected alone. The count restarts when `is_receiver_working` is set.
+    rejections: u32,
+    /// Whether the receiver has accepted something else since it has rejected this notification alone.
+    is_receiver_working: bool,
 }
 
 /// The progress of the deliveries to all receivers.
@@ -78,11 +109,12 @@ impl Deliveries {
                 Some(outcome) => outcome.clone().err(),
                 None => receiver.delivery_error.clone(),
             };
-            let oldest = state.notifications.pending(receiver.id).next();
-            let has_advanced = oldest.is_some_and(|(id, _)| id <= progress.delivered_through);
-            (has_advanced || error != receiver.delivery_error).then_some(NoteDelivery {
+            let pending = state.notifications.pending(receiver.id).map(|(id, _)| id);
+            let through = pending.take_while(|id| progress.finished.contains(id)).last();
+            (through.is_some() || error != receiver.delivery_error).then(|| NoteDelivery {
                 receiver: receiver.id,
-                delivered_through: progress.delivered_through,
+                delivered_through: through.unwrap_or(0),
+                given_up: progress.given_up.clone(),
                 error,
             })
         })
@@ -119,11 +151,60 @@ impl Progress {
             NOTIFICATION_BATCH_MAX
         };
         let pending = cx.state.notifications.pending(receiver.id);
-        let unsent = pending
-            .take(NOTIFICATION_BATCH_MAX)
-            .filter(|(id, _)| *id > self.delivered_through);
-        let notifications = Vec::from_iter(unsent.take(batch).map(|(id, it)| to_notification(cx.state, id, it)));
-        Some((Purpose::Queued(notifications.last()?.id()), notifications))
+        let is_unsent = |(id, _): &(u64, &Notification)| !self.finished.contains(id);
+        let (oldest, _) = pending.clone().find(is_unsent)?;
+        let chosen = match self.suspects.get(&oldest) {
+            None => {
+                let unsent = pending.take(NOTIFICATION_BATCH_MAX).filter(is_unsent);
+                Vec::from_iter(unsent.take_while(|(id, _)| !self.suspects.contains_key(id)).take(batch))
+            }
+            Some(suspect) if suspect.rejections < DELIVERY_FAILURES_MIN => {
+                Vec::from_iter(pending.clone().find(is_unsent))
+            }
+            Some(_) => {
+                // The end of a problem must not overtake its start.
+                let mut problems = BTreeSet::new();
+                let firsts = pending.filter(is_unsent).filter(|(_, it)| problems.insert(&it.key));
+                Vec::from_iter(firsts.min_by_key(|(id, _)| self.suspects.get(id).map_or(0, |it| it.rejections)))
+            }
+        };
+        let notifications = Vec::from_iter(chosen.into_iter().map(|(id, it)| to_notification(cx.state, id, it)));
+        (!notifications.is_empty()).then_some((Purpose::Queued, notifications))
+    }
+
+    /// Forgets the notifications that have left the queue of `receiver`.
+    fn prune(&mut self, state: &State, receiver: ReceiverId) {
+        let pending = BTreeSet::from_iter(state.notifications.pending(receiver).map(|(id, _)| id));
+        self.finished.retain(|id| pending.contains(id));
+        self.given_up.retain(|id, _| pending.contains(id));
+        self.suspects.retain(|id, _| pending.contains(id));
+    }
+
+    /// Records that the receiver has accepted a delivery with the queued notifications `ids`.
+    fn record_acceptance(&mut self, ids: &[u64]) {
+        self.finished.extend(ids);
+        for suspect in self.suspects.values_mut() {
+            if suspect.rejections > 0 && !suspect.is_receiver_working {
+                (suspect.rejections, suspect.is_receiver_working) = (0, true);
+            }
+        }
+    }
+
+    /// Records that the receiver has rejected the queued notifications `ids`, and gives one up if it is the cause.
+    /// Returns how often it was rejected alone, or `None` if it is given up.
+    fn record_rejection(&mut self, ids: &[u64], error: &str) -> Option<u32> {
+        let &[id] = ids else {
+            self.suspects.extend(ids.iter().map(|id| (*id, Suspect::default())));
+            return Some(0);
+        };
+        let suspect = self.suspects.entry(id).or_default();
+        suspect.rejections = suspect.rejections.saturating_add(1);
+        if !suspect.is_receiver_working || suspect.rejections < DELIVERY_FAILURES_MIN {
+            return Some(suspect.rejections);
+        }
+        self.finished.insert(id);
+        self.given_up.insert(id, error.to_string());
+        None
     }
 }
 
@@ -137,6 +218,7 @@ impl Leader {
         let mut due = Vec::new();
         for (name, receiver) in receivers.iter().filter(|(_, it)| !it.destination.lacks_secret()) {
             let progress = all.entry(receiver.id).or_default();
+            progress.prune(cx.state, receiver.id);
             if cx.now >= progress.next_at
                 && let Some((purpose, notifications)) = progress.next(cx, receiver, self.problem_log.outage)
             {
@@ -183,22 +265,30 @@ impl Leader {
         })
     }
 
-    /// Records the `result` of `delivery`. An error text must not contain the receiver's secret.
-    pub fn handle_delivery_result(&mut self, cx: &Context<'_>, delivery: &Delivery, result: Result<(), String>) {
+    /// Records the `result` of `delivery`.
+    pub fn handle_delivery_result(&mut self, cx: &Context<'_>, delivery: &Delivery, result: Result<(), DeliveryError>) {
         let receiver = cx.state.receivers().get(&delivery.name);
         let (Some(receiver), Some(progress)) = (receiver, self.deliveries.0.get_mut(&delivery.receiver)) else {
             return;
         };
+        let ids = Vec::from_iter(delivery.notifications.iter().filter_map(|it| it.id));
+        let is_rejection = result.as_ref().is_err_and(|error| error.is_rejection);
+        let result = result.map_err(|error| FreeText(&error.message).truncate(TEXT_BYTES_MAX).to_line());
+        let backoff_ms = |failures: u32| (DELIVERY_RETRY_MS.start() << failures.min(16)).min(*DELIVERY_RETRY_MS.end());
         let mut pause_ms = 0;
         match (delivery.purpose, &result) {
             // A test counts only if it shows that a failing receiver works again.
             (Purpose::Test, _) if result.is_err() || (progress.failures == 0 && receiver.failure().is_none()) => return,
-            (_, Err(_)) => {
-                let doubled = DELIVERY_RETRY_MS.start() << progress.failures.min(16);
-                pause_ms = doubled.min(*DELIVERY_RETRY_MS.end());
-            }
-            (Purpose::Test, Ok(())) => {}
-            (Purpose::Queued(id), Ok(())) => progress.delivered_through = progress.delivered_through.max(id),
+            // The pause depends on this notification alone, so that many bad ones delay the next good one little.
+            (Purpose::Queued, Err(error)) if is_rejection => match progress.record_rejection(&ids, error) {
+                Some(rejections) => pause_ms = backoff_ms(rejections.saturating_sub(1)),
+                None => {
+                    (progress.next_at, progress.failures) = (cx.now, 0);
+                    return;
+                }
+            },
+            (_, Err(_)) => pause_ms = backoff_ms(progress.failures),
+            (Purpose::Test | Purpose::Queued, Ok(())) => progress.record_acceptance(&ids),
             (Purpose::Heartbeat, Ok(())) => pause_ms = receiver.interval_ms,
             (Purpose::OutageStart(since_ms), Ok(())) => progress.reported_outage_ms = Some(since_ms),
             (Purpose::OutageEnd, Ok(())) => progress.reported_outage_ms = None,
@@ -210,7 +300,7 @@ impl Leader {
             progress.failures.saturating_add(1)
         };
         if result.is_ok() || progress.failures >= DELIVERY_FAILURES_MIN {
-            progress.outcome = Some(result.map_err(|error| FreeText(&error).truncate(TEXT_BYTES_MAX).to_line()));
+            progress.outcome = Some(result);
         }
     }
 }
@@ -262,7 +352,10 @@ fn no_leader(cx: &Context<'_>, kind: NotificationKind, since_ms: u64) -> admin::
 mod tests {
     use super::*;
     use crate::leader::testing::{OWN_ID, Rig};
+    use crate::state::events::EventDetails;
     use crate::state::notifications::tests::receiver;
+
+    type Response = Option<Result<(), DeliveryError>>;
 
     fn rig(receivers: &[(&str, ReceiverKind)]) -> Rig {
         let mut rig = Rig::new(3);
@@ -273,7 +366,7 @@ mod tests {
     }
 
     /// Lets `seconds` pass, and returns the deliveries. `respond` gives the result of each, or `None` if it hangs.
-    fn deliver(rig: &mut Rig, seconds: u64, respond: impl Fn(&Delivery) -> Option<Result<(), String>>) -> Vec<String> {
+    fn deliver(rig: &mut Rig, seconds: u64, respond: impl Fn(&Delivery) -> Response) -> Vec<String> {
         let mut sent = Vec::new();
         rig.pass_with(seconds, |rig| {
             for delivery in rig.call(|leader, cx| leader.due_deliveries(cx)) {
@@ -290,7 +383,7 @@ mod tests {
         sent
     }
 
-    fn accept(_: &Delivery) -> Option<Result<(), String>> {
+    fn accept(_: &Delivery) -> Response {
         Some(Ok(()))
     }
 
@@ -335,5 +428,69 @@ mod tests {
         assert_eq!(deliver(&mut rig, 90, accept), ["hook Started no-leader"]);
         rig.elect(2);
         assert_eq!(deliver(&mut rig, 30, accept), ["hook Ended no-leader"]);
+    }
+
+    fn reject(_: &Delivery) -> Response {
+        Some(Err(DeliveryError {
+            message: "HTTP status 400".into(),
+            is_rejection: true,
+        }))
+    }
+
+    /// Returns a cluster in which `n1` and then `n2` have failed, and `n1` is back. Nothing is delivered yet.
+    fn with_backlog(kind: ReceiverKind) -> Rig {
+        let mut rig = rig(&[("r", kind)]);
+        for number in [1, 2] {
+            rig.stop_node(number);
+            rig.pass(20);
+        }
+        rig.node(1).is_running = true;
+        rig.pass(40);
+        rig
+    }
+
+    /// Lets two minutes pass, and returns the accepted notifications about nodes, and the problems of those given up.
+    fn deliver_all_but(rig: &mut Rig, is_bad: impl Fn(&str) -> bool) -> (Vec<String>, Vec<String>) {
+        let accepted = std::cell::RefCell::new(Vec::new());
+        deliver(rig, 120, |delivery| {
+            let about_nodes = delivery.notifications.iter().filter(|it| it.code == "node-down");
+            let texts = Vec::from_iter(about_nodes.map(|it| format!("{:?} {}", it.kind(), it.subject)));
+            if texts.iter().any(|it| is_bad(it)) {
+                return reject(delivery);
+            }
+            accepted.borrow_mut().extend(texts);
+            accept(delivery)
+        });
+        let given_up = rig.state().events().filter_map(|(_, event)| match &event.details {
+            EventDetails::NotificationRejected { problem, .. } => Some(problem.subject.clone()),
+            _ => None,
+        });
+        (accepted.take(), given_up.collect())
+    }
+
+    #[test]
+    fn notification_that_is_always_rejected_is_reported_and_blocks_no_other() {
+        for kind in [ReceiverKind::Webhook, ReceiverKind::Slack] {
+            let mut rig = with_backlog(kind);
+            let (accepted, given_up) = deliver_all_but(&mut rig, |it| it == "Started n1");
+            assert_eq!(accepted, ["Started n2", "Ended n1"]);
+            assert_eq!(given_up, ["n1"]);
+            let receiver = &rig.state().receivers()["r"];
+            assert_eq!(rig.state().pending_notifications(receiver.id), 0);
+            assert_eq!(receiver.delivery_error, None);
+        }
+    }
+
+    #[test]
+    fn receiver_that_rejects_everything_for_a_while_loses_no_notification() {
+        for kind in [ReceiverKind::Webhook, ReceiverKind::Slack] {
+            let mut rig = with_backlog(kind);
+            deliver(&mut rig, 300, reject);
+            assert!(rig.state().receivers()["r"].delivery_error.is_some());
+            let (mut accepted, given_up) = deliver_all_but(&mut rig, |_| false);
+            assert!(given_up.is_empty(), "{given_up:?}");
+            assert_eq!(accepted.extract_if(.., |it| it == "Started n2").count(), 1);
+            assert_eq!(accepted, ["Started n1", "Ended n1"]);
+        }
     }
 }

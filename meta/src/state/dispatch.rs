@@ -250,7 +250,7 @@ impl State {
             MonitoringCommand::NoteProblems(command) => self.note_problems(time_ms, command),
             MonitoringCommand::AddReceiver(command) => self.add_receiver(time_ms, command),
             MonitoringCommand::RemoveReceiver(command) => self.remove_receiver(time_ms, command),
-            MonitoringCommand::NoteDelivery(command) => self.note_delivery(command),
+            MonitoringCommand::NoteDelivery(command) => self.note_delivery(time_ms, command),
             MonitoringCommand::NoteProbe(command) => self.note_probe(time_ms, by, command),
             MonitoringCommand::NoteRead(command) => self.note_read(time_ms, by, command),
             MonitoringCommand::NoteBackup(command) => self.note_backup(by, command),

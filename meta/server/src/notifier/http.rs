@@ -1,6 +1,7 @@
 //! Sends webhooks and heartbeats.
 
 use cairn_api::Code;
+use cairn_meta::leader::deliveries::DeliveryError;
 use cairn_meta::state::Refusal;
 use cairn_meta::state::notifications::Destination;
 use reqwest::header::CONTENT_TYPE;
@@ -35,7 +36,7 @@ pub(crate) fn check_certificates(pem: &str) -> Result<(), Refusal> {
 
 /// Posts the JSON document `body`, or sends a GET if there is none. Succeeds if the status is 2xx. The body of the
 /// response is never read.
-pub(super) async fn send(destination: &Destination, body: Option<String>) -> Result<(), String> {
+pub(super) async fn send(destination: &Destination, body: Option<String>) -> Result<(), DeliveryError> {
     let url = Url::parse(destination.secret.expose()).map_err(|_| "the URL is not valid".to_string())?;
     let host = url.host_str().unwrap_or_default().to_string();
     let client = blocking({
@@ -54,8 +55,14 @@ pub(super) async fn send(destination: &Destination, body: Option<String>) -> Res
         .status()
     {
         status if status.is_success() => Ok(()),
-        status if status.is_redirection() => Err(format!("HTTP status {status}, and redirects are not followed")),
-        status => Err(format!("HTTP status {status}")),
+        status if status.is_redirection() => {
+            Err(format!("HTTP status {status}, and redirects are not followed").into())
+        }
+        status => Err(DeliveryError {
+            message: format!("HTTP status {status}"),
+            // A timeout, a rate limit and the errors of a gateway do not depend on the content.
+            is_rejection: !matches!(status.as_u16(), 408 | 429 | 502..=504),
+        }),
     }
 }
 

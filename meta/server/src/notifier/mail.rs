@@ -2,6 +2,7 @@
 
 use cairn_api::admin::{Notification, NotificationKind};
 use cairn_api::{Code, FreeText};
+use cairn_meta::leader::deliveries::DeliveryError;
 use cairn_meta::limits::TEXT_BYTES_MAX;
 use cairn_meta::state::Refusal;
 use cairn_meta::state::notifications::{Destination, MailSettings, MailTls};
@@ -39,7 +40,7 @@ fn mailbox(address: &str) -> Result<Mailbox, String> {
 
 /// Sends one mail with all `notifications`. Recipients that the server rejects permanently are skipped, so that one
 /// deleted mailbox does not stop the mail to the others. A test must reach all recipients.
-pub(super) async fn send(destination: &Destination, notifications: &[Notification]) -> Result<(), String> {
+pub(super) async fn send(destination: &Destination, notifications: &[Notification]) -> Result<(), DeliveryError> {
     let settings = destination.mail.as_ref().ok_or("the mail settings are missing")?;
     let (host, port) = host_and_port(&destination.server)?;
     let tls = blocking({
@@ -66,11 +67,15 @@ pub(super) async fn send(destination: &Destination, notifications: &[Notificatio
     let is_test = notifications.iter().any(|it| it.kind() == NotificationKind::Test);
     // After a temporary rejection the whole delivery is retried, so that no recipient misses it.
     let is_rejected = matches!(error.status().map(u16::from), Some(550..=554));
+    let failure = |error: smtp::Error| DeliveryError {
+        message: describe(&error, host),
+        is_rejection: matches!(error.status().map(u16::from), Some(550..)),
+    };
     if is_test || !is_rejected || settings.to.len() == 1 {
-        return Err(describe(&error, host));
+        return Err(failure(error));
     }
     let transport: AsyncSmtpTransport<Tokio1Executor> = builder.allow_partial_recipients(true).build();
-    transport.send(mail).await.map_err(|error| describe(&error, host))?;
+    transport.send(mail).await.map_err(failure)?;
     let recipients = settings.to.join(", ");
     tracing::warn!("a mail has not reached all of {recipients}: {}", describe(&error, host));
     Ok(())

@@ -11,7 +11,7 @@ mod text;
 use std::error::Error;
 use std::time::Duration;
 
-use cairn_meta::leader::deliveries::Delivery;
+use cairn_meta::leader::deliveries::{Delivery, DeliveryError};
 use cairn_meta::limits::{DELIVERY_POLL_MS, DELIVERY_TIMEOUT_MS};
 use cairn_meta::state::notifications::ReceiverKind;
 use tokio::task::JoinSet;
@@ -44,12 +44,12 @@ pub(crate) async fn run(handle: Handle) {
 pub(crate) async fn deliver(handle: &Handle, delivery: Delivery) -> Result<(), String> {
     let timeout = Duration::from_millis(DELIVERY_TIMEOUT_MS);
     let result = tokio::time::timeout(timeout, send(&delivery)).await;
-    let result = result.unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs())));
+    let result = result.unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs()).into()));
     let kind = delivery.destination.kind.as_str();
     let label = if result.is_ok() { "sent" } else { "failed" };
     metrics::counter!("cairn_meta_deliveries_total", "kind" => kind, "result" => label).increment(1);
     if let Err(error) = &result {
-        tracing::warn!(receiver = delivery.name, "a delivery failed: {error}");
+        tracing::warn!(receiver = delivery.name, "a delivery failed: {}", error.message);
     }
     let reported = result.clone();
     let recorded = handle.read_local(move |leader, cx| {
@@ -58,10 +58,10 @@ pub(crate) async fn deliver(handle: &Handle, delivery: Delivery) -> Result<(), S
     });
     // If the result is lost, the delivery is repeated.
     let _ = recorded.await;
-    result
+    result.map_err(|error| error.message)
 }
 
-async fn send(delivery: &Delivery) -> Result<(), String> {
+async fn send(delivery: &Delivery) -> Result<(), DeliveryError> {
     let destination = &delivery.destination;
     let notifications = &delivery.notifications;
     match destination.kind {

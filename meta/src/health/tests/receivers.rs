@@ -8,7 +8,7 @@ use crate::state::notifications::tests::receiver;
 fn deliver(rig: &mut Rig, seconds: u64, result: Result<(), &str>) {
     rig.pass_with(seconds, |rig| {
         for delivery in rig.call(|leader, cx| leader.due_deliveries(cx)) {
-            rig.call(|leader, cx| leader.handle_delivery_result(cx, &delivery, result.map_err(String::from)));
+            rig.call(|leader, cx| leader.handle_delivery_result(cx, &delivery, result.map_err(Into::into)));
         }
     });
 }

@@ -335,6 +335,10 @@ events! {
     ReceiverRemoved: "receiver-removed", Notice, Other {
         ReceiverRemoved { receiver: String } = 81,
     }
+    /// A notification was given up, because its receiver keeps rejecting it but accepts others.
+    NotificationRejected: "notification-rejected", Warning, Problems {
+        NotificationRejected { receiver: String, problem: ProblemKey, error: String } = 247,
+    }
     /// A profile was created, changed or deleted.
     ProfileChanged: "profile-changed", Notice, Other {
         ProfileSet { profile: String, is_new: bool } = 82,

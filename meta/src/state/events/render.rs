@@ -378,6 +378,14 @@ impl fmt::Display for Message<'_> {
             ProblemEnded { problem } => write!(f, "problem `{problem}` ended"),
             ReceiverAdded { receiver, kind } => write!(f, "{} receiver `{receiver}` added", kind.as_str()),
             ReceiverRemoved { receiver } => write!(f, "receiver `{receiver}` removed"),
+            NotificationRejected {
+                receiver,
+                problem,
+                error,
+            } => write!(
+                f,
+                "receiver `{receiver}` has missed a notification about problem `{problem}`, which it rejects: {error}"
+            ),
             ProfileSet { profile, is_new } => write!(f, "profile `{profile}` {}", created_or_changed(*is_new)),
             ProfileDeleted { profile } => write!(f, "profile `{profile}` deleted"),
             TenantSet { is_new, quotas, limits } => write!(

@@ -1,5 +1,5 @@
 //! The open health problems, the receivers of notifications, and the notifications that await delivery (rules NT1 to
-//! NT6 in `DESIGN.md`).
+//! NT7 in `DESIGN.md`).
 //!
 //! All three are replicated, so a new leader continues where the previous one stopped.
 

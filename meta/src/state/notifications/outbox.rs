@@ -1,10 +1,13 @@
 //! Queues notifications for each receiver, until the leader records their delivery (rules NT3 and NT4).
 
+use std::collections::BTreeMap;
+
 use cairn_api::ProblemCode;
 
 use super::{NotificationState, OpenProblem, ProblemKey, ReceiverId};
 use crate::limits::{NOTIFICATION_BATCH_MAX, NOTIFICATIONS_PENDING_MAX};
 use crate::state::codec::{numbered, record};
+use crate::state::events::{Event, EventDetails};
 use crate::state::{Outcome, Refusal, State};
 
 numbered! {
@@ -34,8 +37,10 @@ record! {
     /// Command with which the leader records the outcome of its deliveries to one receiver. Idempotent.
     pub struct NoteDelivery {
         pub receiver: ReceiverId,
-        /// Id of the newest notification that the receiver has accepted; 0 for none.
+        /// Id up to which the receiver has accepted all notifications that are not given up; 0 for none.
         pub delivered_through: u64,
+        /// The notifications that the receiver always rejects, each with its error (rule NT7).
+        pub given_up: BTreeMap<u64, String>,
         /// The reason why deliveries fail, if they do.
         pub error: Option<String>,
     }
@@ -72,7 +77,7 @@ impl NotificationState {
         if let Some((id, _)) = waiting.clone().find(|(_, it)| it.transition == Transition::Unmuted) {
             return vec![id];
         }
-        let mut starts = std::collections::BTreeMap::new();
+        let mut starts = BTreeMap::new();
         for (id, notification) in waiting {
             if notification.transition == Transition::Started {
                 starts.insert(&notification.key, id);
@@ -151,7 +156,19 @@ impl State {
         }
     }
 
-    pub(in crate::state) fn note_delivery(&mut self, command: &NoteDelivery) -> Result<Outcome, Refusal> {
+    pub(in crate::state) fn note_delivery(&mut self, time_ms: u64, command: &NoteDelivery) -> Result<Outcome, Refusal> {
+        let named = self.receivers().iter().find(|(_, it)| it.id == command.receiver);
+        let receiver = named.map(|(name, _)| name.clone()).unwrap_or_default();
+        for (id, error) in &command.given_up {
+            if let Some(notification) = self.notifications.outbox.remove(&(command.receiver, *id)) {
+                let details = EventDetails::NotificationRejected {
+                    receiver: receiver.clone(),
+                    problem: notification.key,
+                    error: error.clone(),
+                };
+                self.log_event(Event::new(time_ms, details));
+            }
+        }
         let state = &mut self.notifications;
         state.discard_through(command.receiver, command.delivered_through);
         state.receivers.change_range(.., |_, receiver| {

@@ -49,7 +49,7 @@ pub(crate) mod volume;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use cairn_api::{ClientError, MetaClient};
-use cairn_ops::Failure;
+use cairn_ops::{Failure, FailureKind};
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::args::Global;
@@ -73,6 +73,29 @@ fn call<T>(
 ) -> Result<T, Failure> {
     let meta = meta_client(global)?;
     block_on(request(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
+}
+
+/// Ends a command that has gone on after some of its items have failed. The error names all `failures`, and has the
+/// exit code and the hint of the first.
+fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
+    let combined = failures.into_iter().reduce(|mut first, other| {
+        first.message = format!("{}\n{}", first.message, other.message);
+        first
+    });
+    combined.map_or(Ok(()), Err)
+}
+
+/// Returns the result for one item of a command, or adds its error to `failures`. Fails if the cluster is unreachable,
+/// because each further item would only wait for its timeout.
+fn note_failure<T>(failures: &mut Vec<Failure>, result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(failure) if failure.kind == FailureKind::Unreachable => Err(failure),
+        Err(failure) => {
+            failures.push(failure);
+            Ok(None)
+        }
+    }
 }
 
 /// Runs the destructive admin request `request` after user confirmation. Unless `yes` is set, first checks with a dry

@@ -4,13 +4,13 @@ use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::snapshots::{self, SnapshotName, all, by_id, find, with_wait_notice};
-use cairn_ops::volumes::failed;
+use cairn_ops::volumes::{failed, retry_while_in_use};
 use cairn_ops::{Failure, Ops};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{block_on, label, run_confirmed, size_if_known, utc};
+use super::{block_on, combine_failures, label, note_failure, run_confirmed, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table};
@@ -352,11 +352,13 @@ async fn unlock(global: &Global, meta: &MetaClient, args: &UnlockSnapshots) -> R
         Some(volume) => all(meta, Some(volume)).await?,
         None => Vec::new(),
     };
+    let mut failures = Vec::new();
     for name in &args.snapshots {
-        snapshots.push(find(meta, name).await?);
+        snapshots.extend(note_failure(&mut failures, find(meta, name).await)?);
     }
     snapshots.retain(|snapshot| snapshot.locked_until_unix_ms.is_some());
     let subject = match &snapshots[..] {
+        [] if !failures.is_empty() => return combine_failures(failures),
         [] => return show(global, &[], "none of these snapshots is locked\n".to_string()),
         [only] => format!("snapshot {}", name(only)),
         several => format!("{} snapshots", several.len()),
@@ -369,7 +371,8 @@ async fn unlock(global: &Global, meta: &MetaClient, args: &UnlockSnapshots) -> R
     let response = run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
         meta.unlock_snapshots(request.clone()).await
     });
-    show(global, &response.await?.snapshots, format!("unlocked {subject}\n"))
+    show(global, &response.await?.snapshots, format!("unlocked {subject}\n"))?;
+    combine_failures(failures)
 }
 
 async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> Result<(), Failure> {
@@ -385,18 +388,20 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
             "keeping {points}: the volume's mirror deletes its points by itself"
         ));
     }
+    let mut failures = Vec::new();
     for name in &args.snapshots {
-        snapshots.push(find(meta, name).await?);
+        snapshots.extend(note_failure(&mut failures, find(meta, name).await)?);
     }
+    let snapshots = deletable(meta, args, snapshots, &mut failures).await?;
     if snapshots.is_empty() {
+        combine_failures(failures)?;
         return show(global, &[], "no snapshots to delete\n".to_string());
     }
-    let request = admin::DeleteSnapshotsRequest {
-        snapshots: snapshots.iter().map(by_id).collect(),
-        keep_bookmark: args.keep_bookmark,
-        when_unused: args.when_unused,
-        force: args.force,
-    };
+    failures
+        .iter()
+        .filter(|_| !args.yes)
+        .for_each(|it| output::print_stderr(format!("warning: {}", it.message)));
+    let request = args.request(&snapshots);
     let doing = format!("delete {}", names(&snapshots));
     let prompt = format!("Permanently delete snapshot {}?", names(&snapshots));
     run_confirmed(meta, &doing, (&prompt, args.yes), async |meta| {
@@ -410,5 +415,40 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
         name if args.keep_bookmark => format!("deleted snapshot {name}, and kept a bookmark for incremental backups\n"),
         name => format!("deleted {name}\n"),
     });
-    show(global, &snapshots, lines.collect())
+    show(global, &snapshots, lines.collect())?;
+    combine_failures(failures)
+}
+
+impl DeleteSnapshots {
+    fn request(&self, snapshots: &[admin::Snapshot]) -> admin::DeleteSnapshotsRequest {
+        admin::DeleteSnapshotsRequest {
+            snapshots: snapshots.iter().map(by_id).collect(),
+            keep_bookmark: self.keep_bookmark,
+            when_unused: self.when_unused,
+            force: self.force,
+        }
+    }
+}
+
+/// Returns those of several `snapshots` whose deletion the cluster accepts, and adds the refusals to `failures`.
+async fn deletable(
+    meta: &MetaClient,
+    args: &DeleteSnapshots,
+    snapshots: Vec<admin::Snapshot>,
+    failures: &mut Vec<Failure>,
+) -> Result<Vec<admin::Snapshot>, Failure> {
+    let check = async |some: &[admin::Snapshot]| {
+        let request = args.request(some);
+        meta.dry_run(async |meta| meta.delete_snapshots(request).await).await
+    };
+    if snapshots.len() < 2 || retry_while_in_use(async || check(&snapshots).await).await.is_ok() {
+        return Ok(snapshots);
+    }
+    let mut accepted = Vec::new();
+    for snapshot in snapshots {
+        let checked = check(std::slice::from_ref(&snapshot)).await;
+        let checked = checked.map_err(|error| failed(meta, format!("delete {}", name(&snapshot)), &error));
+        accepted.extend(note_failure(failures, checked)?.map(|()| snapshot));
+    }
+    Ok(accepted)
 }

@@ -5,13 +5,13 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::names::former_name;
 use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::settle::{Obstacle, look_up_settled};
-use cairn_ops::volumes::failed;
+use cairn_ops::volumes::{failed, retry_while_in_use};
 use cairn_ops::{Failure, FailureKind, Ops};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{block_on, run_announced, run_confirmed, size_if_known, utc};
+use super::{block_on, combine_failures, note_failure, run_announced, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
 use crate::output::{self, Table};
@@ -271,21 +271,34 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[admin::Volume], ye
     };
     let prompt = format!("Permanently delete {what}, including all data and snapshots?");
     // Go in reverse id order: a clone has a higher id than its origin and must be purged first.
-    for (done, volume) in (0..).zip(volumes.iter().rev()) {
-        let doing = format!("purge volume `{}`", volume.name);
-        let response = run_confirmed(meta, &doing, (&prompt, yes || done > 0), async |meta| {
-            meta.purge_volume(admin::PurgeVolumeRequest {
-                volume: VolumeSelector::id(volume.id),
-            })
-            .await
-        });
-        response.await.map_err(|failure| match done {
-            0 => failure,
-            _ => failure.add_hint(format!(
-                "Purged {} before this error. Run `cairn trash list` to see the remaining volumes.",
-                output::count(done, "volume")
-            )),
-        })?;
+    let (mut purged, mut failures) = (Vec::new(), Vec::new());
+    let mut is_confirmed = yes;
+    for volume in volumes.iter().rev() {
+        let error = |error| failed(meta, format!("purge volume `{}`", volume.name), &error);
+        let request = async |meta: &MetaClient| {
+            let volume = VolumeSelector::id(volume.id);
+            meta.purge_volume(admin::PurgeVolumeRequest { volume }).await
+        };
+        if !is_confirmed {
+            let checked = retry_while_in_use(async || meta.dry_run(&request).await).await;
+            if note_failure(&mut failures, checked.map_err(error))?.is_none() {
+                continue;
+            }
+            output::confirm(&prompt, false)?;
+            is_confirmed = true;
+        }
+        let response = retry_while_in_use(async || request(meta).await).await;
+        match note_failure(&mut failures, response.map_err(error)) {
+            Ok(response) => purged.extend(response.map(|_| volume.clone())),
+            Err(unreachable) => {
+                failures.insert(0, unreachable);
+                break;
+            }
+        }
     }
-    show(global, volumes, volumes.iter().map(deleted).collect())
+    purged.reverse();
+    if failures.is_empty() || !purged.is_empty() {
+        show(global, &purged, purged.iter().map(deleted).collect())?;
+    }
+    combine_failures(failures)
 }

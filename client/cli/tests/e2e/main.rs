@@ -79,6 +79,7 @@ mod recover;
 #[cfg(feature = "canary")]
 mod recover_level;
 mod refusals;
+mod refused_items;
 mod reload;
 mod replicas;
 mod restricted_hosts;

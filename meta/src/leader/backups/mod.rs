@@ -6,6 +6,7 @@
 //! - `jobs` handles the movers' messages, and `monitor` runs the periodic work.
 //! - `origins` directs the volumes of instant restores to the movers that serve their backups.
 //! - `queries` forwards requests to list a store's backups to the movers.
+//! - `refusals` finds the volumes of a request that can't be backed up.
 //! - `due` determines which backups and sweeps are due.
 //! - `survey` finds the backup series that are late or failing.
 //! - `suspects` queues a verification of each series that a list could not read.
@@ -16,6 +17,7 @@ pub(crate) mod monitor;
 pub(crate) mod movers;
 mod origins;
 pub(crate) mod queries;
+mod refusals;
 mod shares;
 pub(crate) mod survey;
 pub(crate) mod suspects;

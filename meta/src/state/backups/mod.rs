@@ -202,6 +202,8 @@ record! {
         pub full: bool,
         /// Options of a restore job; `None` for other kinds.
         pub restore: Option<RestoreOptions>,
+        /// For a manual backup: the number of further volumes that were requested with it, but refused (rule VS7).
+        pub omitted_volumes: u8,
     }
 }
 

@@ -237,7 +237,8 @@ impl State {
             .filter(|next_ms| next_ms.saturating_sub(time_ms) <= BACKUP_NAME_LEAD_MS)
             .fold(time_ms, u64::max);
         // Rule VS7: the size of a set includes the members that it leaves out, so a restore finds it incomplete.
-        let group_volumes = self.sets.open.get(&request).map_or(jobs.len(), |it| it.volumes.len()) as u32;
+        let requested = jobs.len() + jobs.first().map_or(0, |(order, _)| order.omitted_volumes.into());
+        let group_volumes = self.sets.open.get(&request).map_or(requested, |it| it.volumes.len()) as u32;
         for (mut order, snapshot) in jobs {
             order.full |= self.needs_full_backup(&order);
             self.backups.last_job += 1;

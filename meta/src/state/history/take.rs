@@ -329,7 +329,7 @@ impl State {
             let snapshot = Snapshot {
                 changes: Some(volume.history.changes.count),
                 request: details.id,
-                is_multi_volume: snapshots.len() > 1,
+                is_multi_volume: snapshots.len() > 1 || details.job.as_ref().is_some_and(|it| it.omitted_volumes > 0),
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
                 lock: lock.filter(|_| !is_deferred),
                 deferred_lock_ms: lock.filter(|_| is_deferred).map(|it| it.until_ms),

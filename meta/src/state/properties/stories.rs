@@ -150,6 +150,11 @@ pub(super) const STORIES: &[&[Step]] = stories! { |source|
         CreateVolume, LoseMetadata, RegisterNode, FinishRecovery { accept_loss: Vec::new() }, RegisterNode, NoteFound,
         RegisterNode, NoteFound, RegisterNode, NoteFound, AdoptVolume, DiscardFound,
     ]
+    // A drill needs a committed point, which `SkipMember` may prevent.
+    [
+        CreateMirror { source: Some(source.draw("")), edits: Box::default() }, ClaimMirror,
+        BeginPoint { skipped: [].into() }, CommitPoint, TestMirror,
+    ]
 };
 
 fn replicas(count: u8) -> SettingsPatch {

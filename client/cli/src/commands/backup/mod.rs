@@ -18,7 +18,7 @@ use clap::{Args, Subcommand};
 use jobs::WaitArgs;
 use text::{BackupName, parse_time, pick};
 
-use super::block_on;
+use super::{block_on, combine_failures};
 use crate::args::Global;
 use crate::context::meta_client;
 use crate::limits::{BACKUP_SNAPSHOT_BOUND, STORE_DEADLINE};
@@ -48,6 +48,7 @@ pub(crate) enum BackupCommand {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 A mover uploads the data that has changed since the last backup. Ctrl-C stops watching, but does not cancel the job.
+If a volume can't be backed up, the others still are, and the command fails.
 
 Example:
   cairn backup create demo --to local
@@ -245,7 +246,7 @@ fn run_via_cluster(global: &Global, command: &BackupCommand) -> Result<(), Failu
     let json = global.json;
     block_on(async {
         let (queued, wait) = match command {
-            BackupCommand::Create(args) => (create(meta, args).await?, &args.wait),
+            BackupCommand::Create(args) => return create(meta, json, args).await,
             BackupCommand::Restore(args) if args.all => return restore_all::run(meta, json, args).await,
             BackupCommand::Restore(args) if args.sets.set => return sets::run(meta, json, args).await,
             BackupCommand::Restore(args) => (vec![restore(meta, args).await?], &args.wait),
@@ -290,14 +291,27 @@ fn with_store_deadline(meta: &MetaClient) -> MetaClient {
     meta.clone().with_deadline(STORE_DEADLINE)
 }
 
-async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {
-    let request = CreateBackupsRequest {
+async fn create(meta: &MetaClient, json: bool, args: &Create) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    let result = match queue_backups(meta, args, &mut failures).await {
+        Ok(queued) if queued.is_empty() => Ok(()),
+        Ok(queued) => jobs::follow(meta, json, queued, &args.wait).await,
+        Err(failure) => Err(failure),
+    };
+    failures.extend(result.err());
+    combine_failures(failures)
+}
+
+/// Queues the backups of the volumes that the cluster accepts, and adds the others to `refused`.
+async fn queue_backups(meta: &MetaClient, args: &Create, refused: &mut Vec<Failure>) -> Result<Vec<Job>, Failure> {
+    let mut request = CreateBackupsRequest {
         volumes: args.volumes.clone(),
         store: args.to.clone().unwrap_or_default(),
         id: request_id(),
         full: args.full,
         freeze: args.freeze,
         take_back: args.take_back,
+        omitted_volumes: 0,
     };
     let began = Instant::now();
     let mut said = String::new();
@@ -306,6 +320,21 @@ async fn create(meta: &MetaClient, args: &Create) -> Result<Vec<Job>, Failure> {
             .create_backups(request.clone())
             .await
             .map_err(map_error(meta, "create the backup"))?;
+        let gone = Vec::from_iter(
+            request
+                .volumes
+                .extract_if(.., |name| response.refused.contains_key(name)),
+        );
+        if !gone.is_empty() {
+            let failure = |name: &String| Failure::of_job(&format!("the backup of `{name}`"), &response.refused[name]);
+            refused.extend(gone.iter().map(failure));
+            if request.volumes.is_empty() {
+                return Ok(Vec::new());
+            }
+            request.omitted_volumes += gone.len() as u32;
+            request.id = request_id();
+            continue;
+        }
         let Some(waits_for) = response.waits_for else {
             return Ok(response.jobs);
         };

@@ -6,6 +6,8 @@ mod instant;
 pub(super) mod lists;
 mod owners;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cairn_api::Code;
 use cairn_api::admin::*;
 use cairn_api::names::{LOST, METADATA, full_name};
@@ -14,7 +16,7 @@ use cairn_meta::leader::ClusterView;
 use cairn_meta::leader::snapshot_jobs::JobRequest;
 use cairn_meta::limits::VOLUMES_AT_ONCE_MAX;
 use cairn_meta::queries;
-use cairn_meta::queries::backups::to_jobs;
+use cairn_meta::queries::backups::{to_failure, to_jobs};
 use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions, snapshot_name, tenant_of};
 use cairn_meta::state::command::VolumeRef;
 use cairn_meta::state::history::{RequestId, SnapshotOptions};
@@ -83,7 +85,10 @@ async fn enqueue(
     let request = RequestId(request_id(id).map_err(refusal_status)?);
     let jobs = jobs_of(call, request).await?;
     if !jobs.is_empty() {
-        return Ok(CreateBackupsResponse { jobs, waits_for: None });
+        return Ok(CreateBackupsResponse {
+            jobs,
+            ..Default::default()
+        });
     }
     let BackupRequestSpec {
         mut order,
@@ -135,14 +140,20 @@ async fn enqueue(
             ..SnapshotOptions::default()
         };
         if let waits_for @ Some(_) = submit_and_wait(call, JobRequest::Snapshots { names, details }).await? {
-            return Ok(CreateBackupsResponse { jobs, waits_for });
+            return Ok(CreateBackupsResponse {
+                waits_for,
+                ..Default::default()
+            });
         }
     }
     match jobs_of(call, request).await? {
         jobs if jobs.is_empty() => Err(refusal_status(invalid(
             "this request id was already used by a different request: generate a new one",
         ))),
-        jobs => Ok(CreateBackupsResponse { jobs, waits_for: None }),
+        jobs => Ok(CreateBackupsResponse {
+            jobs,
+            ..Default::default()
+        }),
     }
 }
 
@@ -164,20 +175,33 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
         full,
         freeze,
         take_back,
+        omitted_volumes,
     } = request;
     let is_mixed = volumes.len() > 1 && volumes.iter().any(|name| name == METADATA);
-    let is_distinct = std::collections::BTreeSet::from_iter(&volumes).len() == volumes.len();
-    if is_mixed || !is_distinct || !(1..=VOLUMES_AT_ONCE_MAX).contains(&volumes.len()) {
+    let is_distinct = BTreeSet::from_iter(&volumes).len() == volumes.len();
+    let requested = volumes.len().saturating_add(omitted_volumes as usize);
+    if is_mixed || !is_distinct || volumes.is_empty() || requested > VOLUMES_AT_ONCE_MAX {
         return Err(refusal_status(invalid(format!(
             "specify 1 to {VOLUMES_AT_ONCE_MAX} distinct volumes, or only `{METADATA}`"
         ))));
     }
+    let order = JobSpec {
+        store,
+        full,
+        omitted_volumes: omitted_volumes as u8,
+        ..JobSpec::default()
+    };
+    if volumes.len() > 1 && !take_back {
+        let refused = refused_volumes(&call, &id, volumes.clone(), order.clone()).await?;
+        if !refused.is_empty() {
+            return Ok(CreateBackupsResponse {
+                refused,
+                ..Default::default()
+            });
+        }
+    }
     let mut wanted = BackupRequestSpec {
-        order: JobSpec {
-            store,
-            full,
-            ..JobSpec::default()
-        },
+        order,
         volumes: volumes
             .into_iter()
             .filter(|name| name != METADATA)
@@ -194,6 +218,26 @@ async fn create_backups(call: Call, request: CreateBackupsRequest) -> Result<Cre
         Ok(wanted)
     };
     enqueue(&call, &id, wanted).await
+}
+
+/// Returns the reason for each of `volumes` that the backup request `id` can't include.
+async fn refused_volumes(
+    call: &Call,
+    id: &str,
+    volumes: Vec<String>,
+    mut order: JobSpec,
+) -> Result<BTreeMap<String, JobFailure>, Status> {
+    let request = RequestId(request_id(id).map_err(refusal_status)?);
+    let read = call.read(move |cluster, access| {
+        // `enqueue` reports an unknown store, unless the request is a retry.
+        let Ok(store) = queries::backups::store(cluster, &order.store) else {
+            return Ok(BTreeMap::new());
+        };
+        order.store = store;
+        cluster.refused_backups(access, request, &volumes, order)
+    });
+    let refused = read.await?.into_iter();
+    Ok(refused.map(|(name, why)| (name, to_failure(&why.into()))).collect())
 }
 
 fn order_for(call: &Call, kind: JobKind, backup: &StoredBackup) -> JobSpec {

@@ -33,16 +33,15 @@ pub(super) async fn check<C: Into<Command> + Send + 'static>(
     let losses = read.await?;
     let deadline = Instant::now() + Duration::from_millis(LOSS_LISTING_MS);
     let mut listed = Vec::new();
-    for loss in losses.series() {
-        let request = ListBackupsRequest {
-            store: loss.store.clone(),
-            series: loss.series.clone(),
-            ..Default::default()
-        };
+    let requests = Vec::from_iter(losses.series().map(|loss| ListBackupsRequest {
+        store: loss.store.clone(),
+        series: loss.series.clone(),
+        ..Default::default()
+    }));
+    for request in requests {
         let response = timeout_at(deadline, list_backups(call.clone(), request)).await;
-        // An empty list may only mean that the caller may not see the backups, or that the catalog can't be read.
-        let backups = response.ok().and_then(Result::ok).map(|it| it.backups);
-        listed.push(backups.filter(|it| !it.is_empty()));
+        let page = response.ok().and_then(Result::ok);
+        listed.push(page.filter(|it| it.unreadable.is_empty()).map(|it| it.backups));
     }
     losses.check(&listed).map_err(refusal_status)
 }

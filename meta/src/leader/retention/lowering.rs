@@ -30,9 +30,11 @@ pub struct Losses {
     texts: Vec<String>,
     /// The first series that may lose backups. Only their stores know which.
     series: Vec<SeriesLoss>,
+    /// Further series, whose records may be incomplete. Most of them lose nothing.
+    unrecorded: Vec<SeriesLoss>,
     /// Number of further schedules of volumes that may lose something.
     more: usize,
-    /// Number of volumes whose snapshots have been examined one by one.
+    /// Number of volumes whose snapshots or unrecorded backups are examined one by one.
     forecasts: usize,
 }
 
@@ -238,17 +240,24 @@ impl Losses {
             new: new.clone(),
         };
         if let Some(store) = &new.store {
-            let series = state.backups().series_in(store, id);
+            let record = state.backups().series_in(store, id).filter(|it| !it.id.is_empty());
+            // This is the id of the series that the volume's next backup starts or continues without a record.
+            let own_id = || format!("{}-{}", state.cluster().unwrap_or_default(), id.0);
+            let loss = || SeriesLoss {
+                store: store.clone(),
+                series: record.map_or_else(own_id, |it| it.id.clone()),
+                lowering: lowering(),
+            };
             // A series that was taken over may have backups of a schedule that has not run here yet.
-            let series = series.filter(|it| !it.id.is_empty() && (old.is_some() || it.knows_schedule(name)));
-            if let Some(series) = series
-                && self.make_room()
-            {
-                self.series.push(SeriesLoss {
-                    store: store.clone(),
-                    series: series.id.clone(),
-                    lowering: lowering(),
-                });
+            let may_lack_record = || state.backups().may_lack_records(id) || record.is_some_and(|it| it.id != own_id());
+            if record.is_some_and(|it| old.is_some() || it.knows_schedule(name)) {
+                let has_room = self.make_room();
+                self.series.extend(has_room.then(loss));
+            } else if may_lack_record() {
+                let has_room = self.forecasts < LOSS_FORECASTS_MAX;
+                self.unrecorded.extend(has_room.then(loss));
+                self.forecasts += usize::from(has_room);
+                self.more += usize::from(!has_room);
             }
             return;
         }
@@ -282,12 +291,12 @@ impl Losses {
 
     /// Returns whether the change deletes nothing, whatever the stores list.
     pub fn is_empty(&self) -> bool {
-        self.texts.is_empty() && self.series.is_empty() && self.more == 0
+        self.texts.is_empty() && self.series().next().is_none() && self.more == 0
     }
 
     /// Returns the series whose backups [`check`](Self::check) needs.
-    pub fn series(&self) -> &[SeriesLoss] {
-        &self.series
+    pub fn series(&self) -> impl Iterator<Item = &SeriesLoss> {
+        self.series.iter().chain(&self.unrecorded)
     }
 
     /// Checks that the change needs no confirmation. `listed` has the backups of each of [`series`](Self::series), in
@@ -296,8 +305,10 @@ impl Losses {
     /// # Errors
     /// `would-delete`, with a message that says what.
     pub fn check(mut self, listed: &[Option<Vec<StoredBackup>>]) -> Result<(), Refusal> {
-        for (index, SeriesLoss { lowering, .. }) in self.series.iter().enumerate() {
-            let Some(Some(backups)) = listed.get(index) else {
+        for (index, SeriesLoss { lowering, .. }) in self.series.iter().chain(&self.unrecorded).enumerate() {
+            // If the record shows backups, an empty list may only mean that the caller may not see them.
+            let is_credible = |backups: &&Vec<StoredBackup>| !backups.is_empty() || index >= self.series.len();
+            let Some(backups) = listed.get(index).and_then(Option::as_ref).filter(is_credible) else {
                 let (rule, subject) = (lowering.rule(), lowering.subject());
                 self.texts
                     .push(format!("{rule} may delete {subject}, which can't be listed now"));
@@ -310,6 +321,7 @@ impl Losses {
             }));
             self.texts.extend(lowering.describe(&items, self.now_ms));
         }
+        self.more += self.texts.drain(self.texts.len().min(2 * LOSSES_SHOWN_MAX)..).count();
         if self.more > 0 {
             self.texts.push(format!(
                 "snapshots or backups of up to {} further volumes may be deleted",
@@ -332,7 +344,7 @@ mod tests {
 
     use super::*;
     use crate::state::backups::tests::{backup, done};
-    use crate::state::command::{ChangeSettings, DeleteVolume};
+    use crate::state::command::{ChangeSettings, DeleteVolume, ForgetStore};
     use crate::state::history::tests::V;
     use crate::state::schedules::ScheduleOptions;
     use crate::state::tests::{Fixture, by_name};
@@ -405,7 +417,9 @@ mod tests {
         let mut command = backup(&fixture.0, &[V]);
         command.details.job.as_mut().unwrap().schedule = "daily".into();
         fixture.apply(command).unwrap();
-        fixture.apply(done(1)).unwrap();
+        let mut finish = done(1);
+        finish.series = format!("{}-{}", fixture.0.cluster().unwrap(), V.0);
+        fixture.apply(finish).unwrap();
         fixture
     }
 
@@ -530,6 +544,27 @@ mod tests {
         fixture.apply(done(2)).unwrap();
         assert_has(&of_update(&fixture, &own(Some(in_store(newest(3))))), "d2, d3");
         assert_eq!(of_update(&fixture, &own(Some(in_store(newest(30))))), "");
+    }
+
+    #[test]
+    fn store_is_consulted_if_the_record_of_a_series_may_be_lost() {
+        let change = shared(Selector::All, in_store(newest(3)));
+        let losses = |fixture: &Fixture| Losses::of_schedules(&fixture.0, &change, NOW);
+        assert!(losses(&Fixture::with_volume()).is_empty());
+
+        let mut forgotten = with_backup(in_store(newest(30)));
+        forgotten.apply(ForgetStore { name: "s3".into() }).unwrap();
+        // A manual backup creates a record, which knows no schedule.
+        let mut taken_over = Fixture::with_volume();
+        taken_over.apply(backup(&taken_over.0, &[V])).unwrap();
+        let mut finish = done(1);
+        finish.series = "series of another volume".into();
+        taken_over.apply(finish).unwrap();
+        for fixture in [forgotten, taken_over] {
+            assert_has(&of_schedules(&fixture, &change), "d2, d3");
+            assert_has(&losses(&fixture).check(&[None]).unwrap_err().message, "can't be listed");
+            assert_eq!(losses(&fixture).check(&[Some(Vec::new())]), Ok(()));
+        }
     }
 
     #[test]

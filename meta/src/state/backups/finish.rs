@@ -414,6 +414,7 @@ impl State {
         self.upkeep.forget_store(&command.name);
         self.store_usage.forget(&command.name);
         if self.backups.stores.remove(&command.name).is_some() {
+            self.backups.recorded_from = self.last_volume.saturating_add(1);
             let store = command.name.clone();
             self.log_event(Event::new(time_ms, EventDetails::StoreForgotten { store }));
         }
@@ -447,5 +448,6 @@ impl State {
             );
         }
         self.backups.last_job = self.backups.last_job.max(first_id);
+        self.backups.recorded_from = first_id.saturating_add(1);
     }
 }

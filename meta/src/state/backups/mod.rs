@@ -71,6 +71,9 @@ tables! {
         overwrites: Map<VolumeId, Overwrite>,
         /// The backups from which volumes are being filled.
         origins: Map<VolumeId, instant::BackupOrigin>,
+        /// The volumes with lower ids are older than the last recovery or removal of a store. They may have backups of
+        /// which `series` has no record.
+        recorded_from: u64,
     }
 }
 
@@ -405,6 +408,7 @@ impl BackupState {
             origins: _,
             // Derived from the incarnation, in `abandon_jobs`.
             last_job: _,
+            recorded_from: _,
             // Lost: `abandon_jobs` cancels the jobs, and their volumes are rolled back or reported (M12).
             open: _,
             checkpoints,
@@ -448,6 +452,11 @@ impl BackupState {
 
     pub(crate) fn series_in(&self, store: &str, volume: VolumeId) -> Option<&Series> {
         self.series.get(&(volume, self.stores.get(store)?.number))
+    }
+
+    /// Returns whether volume `id` may have backups that the records of its series do not show.
+    pub(crate) fn may_lack_records(&self, id: VolumeId) -> bool {
+        id.0 < self.recorded_from
     }
 
     fn series_mut(&mut self, store: &str, volume: VolumeId) -> Option<&mut Series> {

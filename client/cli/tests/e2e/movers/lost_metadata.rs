@@ -1,10 +1,13 @@
 //! The metadata is lost while long operations are half done (rules M12 and M13).
 
+use cairn_testkit::dev::DevOptions;
+
 use super::MIB;
 use super::in_place::await_unused;
 use super::resume::{add_slow_store, await_bytes, backed_up, queue, start_with_slow_store};
-use crate::recover::{ask, recover, wait_for, wait_heard};
-use crate::support::cluster::{ends, json};
+use crate::recover::{ask, disk, recover, wait_for, wait_heard};
+use crate::support::cluster::{ends, json, says};
+use crate::support::{cairn, start_with};
 
 /// Interrupts a restore in place and one into a new volume, and runs `cairn meta recover` with `args`.
 fn interrupt_and_recover(args: &str) {
@@ -113,4 +116,22 @@ fn backup_and_instant_restore_can_be_repeated_after_a_recovery_from_the_devices(
 #[test]
 fn backup_and_instant_restore_can_be_repeated_after_a_recovery_from_an_older_backup() {
     interrupt_backup_and_instant_restore("--backup before");
+}
+
+/// SC7
+#[test]
+fn schedule_that_is_set_again_after_a_recovery_asks_before_it_deletes_backups() {
+    let dev = &mut start_with(DevOptions::new(cairn()).volumes(&["v:1M"]).args(&["--metas", "1"]));
+    disk(dev, "v").write(0, &[1; 4096]);
+    let schedule = |name: &str| format!("schedule set {name} --volume v --every 366d --to local --keep 1");
+    ends(dev, 0, &schedule("yearly"));
+    wait_for(dev, "backup list", |it| it["backups"][0]["schedule"] == "yearly");
+
+    recover(dev, "");
+    wait_heard(dev, 3);
+    ask(dev, "meta recover finish");
+    ask(dev, "access confirm mover");
+    wait_for(dev, "backup list", |it| it["backups"][0]["schedule"] == "yearly");
+    says(dev, 6, &schedule("yearly"), "deletes 1 of the 1 backups of `v`");
+    ends(dev, 0, &schedule("other"));
 }

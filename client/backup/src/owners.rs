@@ -11,7 +11,8 @@ use crate::limits::{BACKUPS_MAX, FOREIGN_BACKUPS_SPARED_MS};
 use crate::series::{Series, in_time_order};
 use crate::store::{Store, check_texts};
 
-/// A volume that has owned a series, and has made at least one of its listed backups.
+/// A volume that has owned a series, or the present owner under an earlier name. It has made at least one of the listed
+/// backups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FormerOwner {
     /// Id of the volume's cluster.
@@ -20,7 +21,7 @@ pub struct FormerOwner {
     pub cluster_name: String,
     /// Name of the volume at the time of its last backup.
     pub name: String,
-    /// The run that gave the series to the next owner.
+    /// The run that gave the series to the next owner, or recorded the next name.
     until: RunId,
     /// Time of the first backup by a later owner, in Unix milliseconds. `None` before that backup.
     succeeded_unix_ms: Option<u64>,
@@ -100,8 +101,9 @@ impl Catalog {
         (self.owner.cluster, self.owner.volume) == (owner.cluster, owner.volume)
     }
 
-    pub(crate) fn hand_over(&mut self, owner: &Owner, adopted: Option<Adoption>) {
-        if !self.is_owned_by(owner) {
+    /// Makes `owner` the owner. The listed backups keep the name under which they were made (ID1).
+    pub(crate) fn set_owner(&mut self, owner: &Owner) {
+        if !self.backups.is_empty() && (!self.is_owned_by(owner) || self.owner.name != owner.name) {
             self.former_owners.push(FormerOwner {
                 cluster: self.owner.cluster,
                 cluster_name: self.owner.cluster_name.clone(),
@@ -111,6 +113,10 @@ impl Catalog {
             });
         }
         self.owner = owner.clone();
+    }
+
+    pub(crate) fn hand_over(&mut self, owner: &Owner, adopted: Option<Adoption>) {
+        self.set_owner(owner);
         self.adopted = adopted;
         self.unfinished = None;
     }

@@ -448,7 +448,16 @@ pub fn find_series<'a>(all: &'a [Catalog], name: &str) -> Result<&'a Catalog> {
         .filter(|id| all.iter().any(|catalog| catalog.series == *id));
     let is_meant = |catalog: &&Catalog| id.map_or(catalog.has_name(name), |id: SeriesId| catalog.series == id);
     let dated = |catalog: &'a Catalog| Some((catalog, catalog.find(LATEST).ok()?.label.taken_unix_ms));
-    match &all.iter().filter(is_meant).filter_map(dated).collect::<Vec<_>>()[..] {
+    let mut matches = Vec::from_iter(all.iter().filter(is_meant).filter_map(dated));
+    if id.is_none() && matches.iter().any(|(it, _)| it.owner.name == name) {
+        // A name that has passed to another volume of its cluster means that volume (ID1).
+        let had_it_elsewhere = |it: &Catalog| {
+            let mut formers = it.former_owners.iter();
+            formers.any(|former| former.name == name && former.cluster != it.owner.cluster)
+        };
+        matches.retain(|(it, _)| it.owner.name == name || had_it_elsewhere(it));
+    }
+    match &matches[..] {
         [] => all.iter().find(is_meant).ok_or_else(|| no_series(name)),
         [(one, _)] => Ok(one),
         several => {

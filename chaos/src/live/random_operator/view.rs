@@ -181,7 +181,7 @@ pub(super) struct Backup {
     pub volume_id: u64,
     pub taken_unix_ms: u64,
     pub schedule: Option<String>,
-    /// The volume that made the backup, if another one has taken the series over.
+    /// The volume that made the backup, if it was renamed or another one has taken the series over.
     pub former_volume: Option<String>,
 }
 

@@ -167,7 +167,7 @@ impl Job<'_> {
                 .folder
                 .begin_dated(own.or(request.series.confirmed), request.full && own.is_none(), &admit)
                 .await?;
-            catalog.owner = request.owner.clone();
+            catalog.set_owner(&request.owner);
             let mut dropped = Vec::new();
             if request.listed_in(&catalog).is_some() {
                 self.folder.commit(&mut catalog).await?;

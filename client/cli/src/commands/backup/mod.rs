@@ -502,7 +502,10 @@ async fn delete(meta: &MetaClient, args: &Delete) -> Result<Job, Failure> {
     }
     if args.all {
         if found.volume != *volume {
-            let message = format!("volume `{}` has taken over the backups of `{volume}`", found.volume);
+            let message = format!(
+                "volume `{}` has taken over the backups of `{volume}`, or had that name",
+                found.volume
+            );
             return Err(Failure::new(FailureKind::Refused, message).hint(format!(
                 "To delete the backups of both, run `cairn backup delete {} --all --series {}`.",
                 found.volume, found.series

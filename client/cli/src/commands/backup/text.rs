@@ -75,6 +75,10 @@ pub(super) fn pick<'a>(all: &'a ListBackupsResponse, wanted: &BackupName) -> Res
     for backup in matches.clone().filter(|it| [LATEST, &it.name].contains(&name)) {
         series.entry(&backup.series).or_insert((backup, backup)).1 = backup;
     }
+    if series.values().any(|(_, last)| last.volume == *volume) {
+        // A name that has passed to another volume of its cluster means that volume (rule ID1).
+        series.retain(|_, (_, last)| last.volume == *volume || last.former_cluster_id() != last.cluster_id);
+    }
     match Vec::from_iter(series.into_values())[..] {
         [] => Err(unreadable_error(all).unwrap_or_else(|| {
             Failure::new(FailureKind::NotFound, format!("backup {volume}@{name} not found"))
@@ -180,7 +184,7 @@ fn table(backups: &[StoredBackup], has_all_volumes: bool) -> String {
                 .filter(|_| it.set.is_none())
                 .map(|id| format!("consistency group {id:.8}")),
             (has_all_volumes && present < expected).then(|| format!("incomplete ({present} of {expected} volumes)")),
-            (it.made_as() != it.volume).then(|| format!("taken over by {}", it.volume)),
+            (it.made_as() != it.volume).then(|| format!("now of {}", it.volume)),
             it.foreign.then(|| format!("cluster {}", it.made_in())),
             (series[it.made_as()].len() > 1).then(|| format!("series {}", it.series)),
         ];

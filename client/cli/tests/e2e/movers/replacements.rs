@@ -293,3 +293,23 @@ fn backup_of_a_renamed_volume_is_not_taken_for_that_of_its_successor() {
     ends(dev, 0, "backup restore v@latest s");
     assert_restored(dev, "s", &new);
 }
+
+/// ID1
+#[test]
+fn take_over_finds_its_backup_although_the_renamed_volume_was_backed_up_since_the_question() {
+    let dev = &start();
+    let old = create(dev, "db");
+    run_all(dev, &["backup create db", "volume rename db db-old --force"]);
+    let take_over = "backup restore db@latest db --take-over";
+    says(dev, 6, take_over, "confirmation required");
+    old.named("db-old").write(0, 4096);
+    ends(dev, 0, "backup create db-old");
+    ends(dev, 0, &format!("{take_over} --yes"));
+    assert_restored(dev, "db", &old);
+
+    // The name passes to a volume with a series of its own, and then means that one.
+    run_all(dev, &["volume rename db first --force", "backup create first"]);
+    let new = create(dev, "db");
+    run_all(dev, &["backup create db", "backup restore db@latest r"]);
+    assert_restored(dev, "r", &new);
+}

@@ -10,7 +10,7 @@ use crate::{Failure, FailureKind, Ops};
 /// cluster ends a compaction that makes no progress, so the wait is bounded.
 ///
 /// # Errors
-/// The volume is encrypted or has compression off, a replica is down, or the metadata servers are unreachable.
+/// The volume is encrypted or has compression off, its replicas are down, or the metadata servers are unreachable.
 pub async fn run(ops: &Ops, name: &str, wait: bool) -> Result<Volume, Failure> {
     let id = look_up(&ops.meta, "compact", name).await?.id;
     let failure = |error| match failed(&ops.meta, format!("compact volume `{name}`"), &error) {

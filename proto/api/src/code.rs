@@ -149,7 +149,7 @@ codes! {
     Overcommitted = "overcommitted" / ResourceExhausted,
     /// A device of the volume is nearly full, or too few devices have free space for the volume.
     NoSpace = "no-space" / ResourceExhausted,
-    /// The volume can't be compacted, for example because its compression is off or a replica is down.
+    /// The volume can't be compacted, for example because its compression is off or all replicas are down.
     CannotCompact = "cannot-compact" / FailedPrecondition,
     /// The volumes' clients did not respond in time to take all snapshots at the same instant.
     NotAtOneInstant = "not-at-one-instant" / Aborted,

@@ -56,15 +56,23 @@ impl Compactions {
 }
 
 impl Leader {
-    /// Checks that the existing volume `id` and all its replicas are able to take part in a compaction.
+    /// Checks that the existing volume `id` can be compacted, and that each of its groups has a replica to work on.
     pub(crate) fn check_compactable(&self, cx: &Context<'_>, id: VolumeId) -> Result<(), CompactionFailure> {
         cx.state.check_compactable(&cx.state.volumes()[&id])?;
-        let devices = in_sync_devices(cx.state, id);
-        let is_down = |device| !self.is_served(device, cx.now) || self.report(device).is_some_and(|it| it.failed);
-        if cx.state.replicas_missing(id) > 0 || devices.iter().any(is_down) {
-            return Err(CompactionFailure::ReplicaDown);
+        let working = self.compacting_devices(cx, id);
+        let mut groups = cx.state.groups_of(id);
+        match groups.all(|(_, group)| group.in_sync.iter().any(|it| working.contains(it))) {
+            true => Ok(()),
+            false => Err(CompactionFailure::ReplicaDown),
         }
-        Ok(())
+    }
+
+    /// Returns the devices that a compaction of `volume` waits for: those with an in-sync replica that are up. The
+    /// others compress their replicas like any cold data, when they are back or rebuilt.
+    fn compacting_devices(&self, cx: &Context<'_>, volume: VolumeId) -> BTreeSet<DeviceId> {
+        let in_sync = cx.state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
+        let is_up = |it: &&DeviceId| self.is_served(it, cx.now) && !self.report(it).is_some_and(|it| it.failed);
+        in_sync.filter(is_up).copied().collect()
     }
 
     /// Returns the commands that end the compactions which have finished or can't finish.
@@ -77,13 +85,16 @@ impl Leader {
         let mut commands = Vec::new();
         for (&volume, &id) in running {
             let obstacle = self.check_compactable(cx, volume).err();
+            let devices = self.compacting_devices(cx, volume);
             let progress = self.term.compactions.progress(id, cx.now);
             let is_stalled =
                 cx.now.saturating_since(progress.advanced_at) >= Duration::from_millis(COMPACTION_STALL_MS);
             let failure = obstacle.or(is_stalled.then_some(CompactionFailure::Stalled));
             let is_done = |device: &DeviceId| progress.devices.get(device).is_some_and(|it| it.done);
-            if failure.is_some() || in_sync_devices(cx.state, volume).iter().all(is_done) {
-                let left = progress.devices.values().map(|it| it.left_blocks);
+            if failure.is_some() || devices.iter().all(is_done) {
+                let left = devices
+                    .iter()
+                    .filter_map(|it| Some(progress.devices.get(it)?.left_blocks));
                 let left_bytes = left.fold(0, u64::saturating_add).saturating_mul(BLOCK_BYTES as u64);
                 let failure = failure.or((left_bytes > 0).then_some(CompactionFailure::Incomplete));
                 let ended = EndedCompaction {
@@ -127,12 +138,4 @@ impl Leader {
             error: None,
         })
     }
-}
-
-fn in_sync_devices(state: &State, volume: VolumeId) -> BTreeSet<DeviceId> {
-    state
-        .groups_of(volume)
-        .flat_map(|(_, group)| &group.in_sync)
-        .copied()
-        .collect()
 }

@@ -193,14 +193,16 @@ fn compaction_survives_a_leader_change_and_ends_when_all_devices_finish() {
 }
 
 #[test]
-fn compaction_fails_if_a_replica_is_down_compression_is_off_or_it_stalls() {
+fn compaction_fails_if_all_replicas_are_down_compression_is_off_or_it_stalls() {
     let fails = |expected: CompactionFailure, cause: fn(&mut Rig)| {
         let mut rig = compacting();
         cause(&mut rig);
         rig.pass(6);
         assert_eq!(shown(&mut rig).compaction.unwrap().error, Some(expected.to_string()));
     };
-    fails(CompactionFailure::ReplicaDown, |rig| rig.stop_node(2));
+    fails(CompactionFailure::ReplicaDown, |rig| {
+        (1..=3).for_each(|number| rig.stop_node(number))
+    });
     fails(CompactionFailure::CompressionOff, |rig| {
         rig.apply(UpdateVolume::new(
             by_name("v"),
@@ -211,6 +213,23 @@ fn compaction_fails_if_a_replica_is_down_compression_is_off_or_it_stalls() {
         ));
     });
     fails(CompactionFailure::Stalled, |rig| rig.pass(COMPACTION_STALL_MS / 1000));
+}
+
+#[test]
+fn compaction_starts_and_ends_without_a_replica_that_is_down() {
+    let mut rig = compacting();
+    rig.stop_node(3);
+    for _ in 0..2 {
+        rig.pass(10);
+        let id = policy(&mut rig, 1).compactions[&V.0];
+        for number in 1..=2 {
+            assert!(shown(&mut rig).compaction.unwrap().running);
+            report_progress(&mut rig, number, id, 100);
+        }
+        let ended = shown(&mut rig).compaction.unwrap();
+        assert_eq!((ended.running, ended.error), (false, None));
+        rig.apply(StartCompaction { volume: by_name("v") });
+    }
 }
 
 #[test]

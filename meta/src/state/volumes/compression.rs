@@ -40,7 +40,7 @@ numbered! {
         CompressionOff = 2,
         /// The volume is in the trash.
         Trashed = 3,
-        /// A replica is down, or a group has too few in-sync replicas.
+        /// All in-sync replicas of a group are down.
         ReplicaDown = 4,
         /// The devices have made no progress for `COMPACTION_STALL_MS`.
         Stalled = 5,
@@ -72,7 +72,7 @@ record! {
     pub struct EndedCompaction {
         /// Id of the compaction, which is the id of the event of its start.
         pub id: u64,
-        /// `None` if all in-sync replicas have finished.
+        /// `None` if all in-sync replicas that are up have finished.
         pub failure: Option<CompactionFailure>,
         /// Bytes that the devices could not rewrite, summed over all replicas.
         pub left_bytes: u64,
@@ -123,9 +123,7 @@ impl fmt::Display for CompactionFailure {
             Self::Encrypted => "the volume is encrypted, and encrypted data does not compress",
             Self::CompressionOff => "compression is off: turn it on with `cairn volume set NAME --compression on`",
             Self::Trashed => "the volume is in the trash: restore it first",
-            Self::ReplicaDown => {
-                "a replica is down or out of sync: try again when `cairn volume show` reports the volume as healthy"
-            }
+            Self::ReplicaDown => "all replicas of a part of the volume are down: check `cairn status`, and try again",
             Self::Incomplete => {
                 "a device could not rewrite all data, usually for lack of space: check `cairn status`, and try again"
             }

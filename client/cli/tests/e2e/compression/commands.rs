@@ -88,7 +88,7 @@ fn new_replica_is_compressed_unless_volume_opts_out() {
 }
 
 #[test]
-fn compaction_survives_leader_failover_and_is_refused_with_a_replica_down() {
+fn compaction_survives_leader_failover_and_works_with_a_replica_down() {
     let mut dev = start("3", "3", "64M");
     let mut guest = disk(&dev, "demo");
     guest.write(0, &half(1, 8));
@@ -104,7 +104,8 @@ fn compaction_survives_leader_failover_and_is_refused_with_a_replica_down() {
     wait_healthy(&dev);
 
     dev.kill("node-2");
-    refused(&dev, "volume compact demo", "a replica is down");
+    guest.write(8 << 20, &half(2, 2));
+    ask(&dev, "volume compact demo");
 }
 
 #[test]

@@ -282,11 +282,11 @@ pub struct CompressionPolicy {
 pub struct CompactProgress {
     /// Id of the request, from [`CompressionPolicy::compact`].
     pub request: u64,
-    /// Number of the replica's volume blocks that the pass has visited.
+    /// Number of the replica's volume blocks that the pass has visited. A retry counts its blocks again.
     pub examined_blocks: u64,
     /// Number of those blocks that the pass could not rewrite, for example for lack of space.
     pub left_blocks: u64,
-    /// Whether the pass has reached the end of the replica.
+    /// Whether the pass and its retries have ended.
     pub is_done: bool,
 }
 

@@ -105,6 +105,10 @@ pub const BEST_FIT_GAPS: usize = 16;
 pub const RELIEF_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time without any gain from compression after which writes no longer wait for it.
 pub const RELIEF_STALL_MAX: Duration = Duration::from_secs(2);
+/// Number of times that `volume compact` returns to the pages of a replica in which it has left blocks.
+pub const COMPACT_RETRIES_MAX: u32 = 3;
+/// Number of such pages from which a retry visits the whole replica instead.
+pub const COMPACT_RETRY_PAGES_MAX: usize = 1024;
 /// Time for which all data counts as cold after a write has found no space.
 pub const SHORTAGE_KEPT: Duration = Duration::from_secs(1);
 /// Percentage of the headroom that overwrites of compressed blocks must leave to repairs (rule CP12).

@@ -507,6 +507,31 @@ fn manual_compaction_reports_the_blocks_of_an_abandoned_rewrite() {
 }
 
 #[test]
+fn manual_compaction_returns_to_the_page_of_an_abandoned_rewrite() {
+    let mut volume = Volume::new(8 << 10);
+    let policy = CompressionPolicy {
+        compact: [(GROUP.volume, 9)].into(),
+        ..CompressionPolicy::default()
+    };
+    volume.fill(2, HALF);
+    volume.set_policy(policy, false);
+    let progress = |volume: &Volume| volume.rig.store.compact_progress(GROUP).unwrap();
+    volume.rig.codec_fault_every = Some(1);
+    volume.rig.call(StoreRequest::Compress);
+    assert_eq!(progress(&volume).left_blocks, 256);
+    volume.rig.codec_fault_every = None;
+    for _ in 0..10 {
+        volume.rig.call(StoreRequest::Compress);
+    }
+    assert!(progress(&volume).is_done);
+    assert_eq!(
+        (progress(&volume).left_blocks, volume.rig.store.space().compressed),
+        (0, 512)
+    );
+    volume.verify();
+}
+
+#[test]
 fn new_replica_stays_uncompressed_until_a_later_policy_includes_it() {
     let mut volume = Volume::with_new_replica(8 << 10);
     volume.fill(1, HALF);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::{Command, Connection};
-use cairn_testkit::process::run;
 use cairn_testkit::wait::{busy_wait_until, wait_until};
 
 use super::{MIB, half, number, start};
@@ -112,14 +111,7 @@ fn overwrite_until_full(on_full: &str) {
         guest.disk.write(offset(mib), data);
     }
     wait_for(dev, "status", |it| it["groups_degraded"] == 0);
-    // The devices have just been full, so their free space may be too scattered for some pages. The command then says
-    // how much is left, and advises trying again.
-    let compaction = run(&mut dev.cairn(&["volume", "compact", "v"]));
-    if !compaction.status.success() {
-        println!("{}", compaction.err);
-        assert!(compaction.err.contains("stay uncompressed"), "{compaction:#?}");
-        ask(dev, "volume compact v");
-    }
+    ask(dev, "volume compact v");
     let warning = Runbook::of(dev).sees("no-overwrite-room");
     assert!(number(dev, "status", "/pools/0/uncompressed_used_bytes") > number(dev, "status", "/capacity_bytes"));
 

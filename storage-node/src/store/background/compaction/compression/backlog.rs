@@ -8,6 +8,7 @@ use cairn_proto::ids::{GroupId, Version};
 use cairn_proto::time::{Time, earliest};
 
 use super::queue::{PageQueue, PageSet};
+use super::request::Request;
 use crate::store::api::{CompactProgress, CompressionPolicy};
 use crate::store::background::window::Walk;
 use crate::store::format::entry::Entry;
@@ -59,7 +60,7 @@ pub(crate) struct Backlog {
     visits: [Option<Visit>; CAUSES.len()],
     /// Index in `CAUSES` of the queue whose turn is next.
     turn: usize,
-    requests: BTreeMap<GroupId, CompactProgress>,
+    requests: BTreeMap<GroupId, Request>,
     /// Replicas in which a visit may have left a gain because it was too small.
     small_gains: BTreeSet<GroupId>,
     /// Replicas that the policy may not know yet, each with the time of its creation.
@@ -174,35 +175,32 @@ impl Backlog {
 
     /// Starts a pass over each replica for which the policy has a new request. Returns whether there was any.
     pub(crate) fn start_requests(&mut self, now: Time, index: &Index) -> bool {
-        let previous = std::mem::take(&mut self.requests);
+        let mut previous = std::mem::take(&mut self.requests);
         let policy = self.policy.clone();
         let mut has_started = false;
         for (volume, &request) in policy.iter().flat_map(|policy| &policy.compact) {
             for group in index.groups_of(*volume) {
-                let progress = previous.get(&group).copied().filter(|it| it.request == request);
-                if progress.is_none() {
+                let running = previous.remove(&group).filter(|it| it.progress.request == request);
+                if running.is_none() {
                     self.push(now, Cause::Request, PageSet::of_replica(group, Version::MAX));
                     has_started = true;
                 }
-                let fresh = CompactProgress {
-                    request,
-                    ..CompactProgress::default()
-                };
-                self.requests.insert(group, progress.unwrap_or(fresh));
+                self.requests
+                    .insert(group, running.unwrap_or_else(|| Request::new(request)));
             }
         }
         has_started
     }
 
     pub(crate) fn progress(&self, group: GroupId) -> Option<CompactProgress> {
-        self.requests.get(&group).copied()
+        self.requests.get(&group).map(|it| it.progress)
     }
 
-    /// Returns the progress of the request that the current visit for `cause` serves, unless that was withdrawn.
-    pub(super) fn progress_mut(&mut self, cause: Cause) -> Option<&mut CompactProgress> {
+    /// Returns the request that the current visit for `cause` serves, unless that was withdrawn.
+    pub(super) fn request_mut(&mut self, cause: Cause) -> Option<&mut Request> {
         let visit = self.visits[cause as usize].as_ref()?;
-        let progress = self.requests.get_mut(&visit.pages.group);
-        progress.filter(|progress| Some(progress.request) == visit.request)
+        let request = self.requests.get_mut(&visit.pages.group);
+        request.filter(|it| Some(it.progress.request) == visit.request)
     }
 
     /// Queues the pages that the durable `records` change. Called before they are applied.
@@ -379,9 +377,9 @@ impl Backlog {
             });
         }
         let group = self.visit(cause).pages.group;
-        let is_withdrawn = cause == Cause::Request && self.progress_mut(cause).is_none();
+        let is_withdrawn = cause == Cause::Request && self.request_mut(cause).is_none();
         if is_withdrawn || !index.has_replica(group) || !self.has_use_for(index, group, cause) {
-            self.end_visit(cause);
+            self.end_visit(now, cause);
             return None;
         }
         Some(cause)
@@ -392,9 +390,16 @@ impl Backlog {
         self.visits[cause as usize].as_mut().expect("the visit was selected")
     }
 
-    pub(super) fn end_visit(&mut self, cause: Cause) {
-        if let Some(progress) = self.progress_mut(cause) {
-            progress.is_done = true;
+    pub(super) fn end_visit(&mut self, now: Time, cause: Cause) {
+        let group = self.visit(cause).pages.group;
+        if cause == Cause::Request
+            && !self.queues[cause as usize].has_pages_of(group)
+            && let Some(request) = self.request_mut(cause)
+        {
+            // These pages bypass the limit of the queue, because a scan in their place would not end the request.
+            for pages in request.end_pass() {
+                self.queues[cause as usize].push(now, Duration::ZERO, pages);
+            }
         }
         self.visits[cause as usize] = None;
         if cause == Cause::Copy && self.queues[cause as usize].is_empty() {

@@ -1,5 +1,5 @@
 //! Compression: moves cold blocks into containers, and rewrites containers that hold much garbage. The rules CP1 to
-//! CP12 are in DESIGN.md, "Compression".
+//! CP13 are in DESIGN.md, "Compression".
 //!
 //! The `Backlog` selects the pages to visit. Each `Compress` request is one *step*, which works on at most one page:
 //!
@@ -8,6 +8,7 @@
 
 mod backlog;
 mod queue;
+mod request;
 mod rewrite;
 mod survey;
 
@@ -16,7 +17,6 @@ use bytes::Bytes;
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::Version;
 use cairn_proto::time::Time;
-use queue::PageSet;
 use rewrite::Rewrite;
 use survey::{Criteria, Survey};
 
@@ -199,13 +199,12 @@ impl Compression {
                 Work::Rewrite(rewrite) if has_failed && rewrite.stage != rewrite::Stage::Verifying => Work::Finished,
                 Work::Rewrite(rewrite) if rewrite.stage == rewrite::Stage::Committed => {
                     step.moved = rewrite.moves.len() as u32;
+                    self.note_left(step.cause, &rewrite);
                     self.backlog.note_rewrite(cx.io.now(), true);
                     Work::Finished
                 }
                 Work::Rewrite(rewrite) if rewrite.stage == rewrite::Stage::Abandoned => {
-                    if let Some(progress) = self.backlog.progress_mut(step.cause) {
-                        progress.left_blocks += rewrite.left_blocks();
-                    }
+                    self.note_left(step.cause, &rewrite);
                     self.retry_later(cx.io.now(), &rewrite);
                     Work::Finished
                 }
@@ -241,7 +240,7 @@ impl Compression {
             WalkItem::LostLeaf(..) | WalkItem::LostPage(_) => Work::Search,
             WalkItem::End(WalkEnd::LimitReached) => Work::Finished,
             WalkItem::End(WalkEnd::Complete) => {
-                self.backlog.end_visit(cause);
+                self.backlog.end_visit(cx.io.now(), cause);
                 Work::Finished
             }
         })
@@ -252,8 +251,8 @@ impl Compression {
         let window = &survey.window;
         window.close(cx);
         step.examined += 1 + window.checked;
-        if let Some(progress) = self.backlog.progress_mut(step.cause).filter(|_| window.has_index()) {
-            progress.examined_blocks += window.entries().iter().filter_map(Entry::location).count() as u64;
+        if let Some(request) = self.backlog.request_mut(step.cause).filter(|_| window.has_index()) {
+            request.progress.examined_blocks += window.entries().iter().filter_map(Entry::location).count() as u64;
         }
         if window.checked == 0 {
             return Work::Search;
@@ -264,20 +263,27 @@ impl Compression {
         if is_gain_left {
             self.backlog.note_small_gain(group);
         }
-        rewrite.map_or(Work::Finished, |rewrite| Work::Rewrite(Box::new(rewrite)))
+        let Some(mut rewrite) = rewrite else {
+            return Work::Finished;
+        };
+        if let Some(request) = self.backlog.request_mut(step.cause) {
+            rewrite.awaits_checkpoints = std::mem::take(&mut request.is_retry_starting);
+        }
+        Work::Rewrite(Box::new(rewrite))
+    }
+
+    /// Records the blocks that the ended `rewrite` has left, if it serves a request.
+    fn note_left(&mut self, cause: Cause, rewrite: &Rewrite) {
+        if let Some(request) = self.backlog.request_mut(cause) {
+            request.note_left(rewrite.page(), rewrite.left_blocks());
+        }
     }
 
     fn retry_later(&mut self, now: Time, rewrite: &Rewrite) {
-        let page = rewrite.at.only_page().expect("a rewrite covers one page");
-        let cold_through = rewrite.criteria.cold_through;
         self.backlog.note_rewrite(now, false);
-        self.backlog.push(
-            now,
-            Cause::Retry,
-            PageSet::of_chunk(page.chunk, 1 << page.page, cold_through),
-        );
+        self.backlog.push(now, Cause::Retry, rewrite.page());
         if !self.backlog.has_shortage(now) {
-            self.backlog.note_small_gain(page.chunk.group);
+            self.backlog.note_small_gain(rewrite.at.group);
         }
     }
 

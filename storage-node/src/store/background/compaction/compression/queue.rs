@@ -120,6 +120,15 @@ impl PageQueue {
         self.intervals.is_empty()
     }
 
+    /// Whether any pages of the replica of `group` are queued.
+    pub(super) fn has_pages_of(&self, group: GroupId) -> bool {
+        let mut firsts = self
+            .intervals
+            .iter()
+            .filter_map(|it| it.sets.range((group, None)..).next());
+        firsts.any(|(_, set)| set.group == group)
+    }
+
     /// Removes the next pages that are due at `now`. A chunk that is due for several intervals is returned once.
     pub(super) fn pop(&mut self, now: Time, delay: Duration) -> Option<PageSet> {
         self.due_at(delay).filter(|at| *at <= now)?;

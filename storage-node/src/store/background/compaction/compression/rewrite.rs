@@ -8,6 +8,7 @@ use cairn_proto::checksum::Checksum;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
 
+use super::queue::PageSet;
 use super::survey::Criteria;
 use crate::store::background::compaction::{AddResult, add_records, dirtied_parts};
 use crate::store::codec::{CodecInput, CodecOutput, CodecUser};
@@ -54,6 +55,10 @@ pub(super) struct Rewrite {
     pub(super) containers: BTreeMap<u64, Bytes>,
     /// Whether so many blocks have changed since they were read that the others are not worth a rewrite.
     is_obsolete: bool,
+    /// Number of frames for which the allocated containers had no room.
+    unpacked: usize,
+    /// Whether the rewrite first waits for checkpoints, which free the blocks that split the free space (rule CP13).
+    pub(super) awaits_checkpoints: bool,
     /// Value of the checkpoint counter when the rewrite first found too little space.
     waits_since_checkpoint: Option<u64>,
 }
@@ -69,6 +74,8 @@ impl Rewrite {
             moves: Vec::new(),
             containers: BTreeMap::new(),
             is_obsolete: false,
+            unpacked: 0,
+            awaits_checkpoints: false,
             waits_since_checkpoint: None,
         }
     }
@@ -81,19 +88,22 @@ impl Rewrite {
         let needed = blocks_for(&self.frames);
         let reserve = checkpoints.reserve(&cx.index, &cx.space) + RECORD_PAGES_MAX as u64;
         let spare = cx.space.free().saturating_sub(reserve);
-        if spare < u64::from(needed) {
+        let lacks_space = spare < u64::from(needed);
+        if lacks_space || self.awaits_checkpoints {
             let done = cx.io.counters.checkpoints;
-            match done < *self.waits_since_checkpoint.get_or_insert(done) + CHECKPOINTS_FOR_SPACE {
-                true => checkpoints.request_for_space(),
-                false => self.abandon(cx),
+            if done < *self.waits_since_checkpoint.get_or_insert(done) + CHECKPOINTS_FOR_SPACE {
+                return checkpoints.request_for_space();
             }
-            return;
+        }
+        if lacks_space {
+            return self.abandon(cx);
         }
         let budget = spare.min(self.frames.len() as u64);
         if !cx.space.request_available(budget) {
             return;
         }
         self.fill_containers(cx, budget as u32);
+        self.unpacked = self.frames.len() - self.moves.len();
         // Short runs hold less than the survey has assumed (rule CP6).
         if !self.criteria.pays(self.vacates(&self.entries), self.containers.len()) {
             return self.abandon(cx);
@@ -236,9 +246,19 @@ impl Rewrite {
         }
     }
 
-    /// Returns the number of blocks that an abandoned rewrite has left, although they are worth compressing.
+    /// Returns the number of blocks that the ended rewrite has left, although they are worth compressing.
     pub(super) fn left_blocks(&self) -> u64 {
-        if self.is_obsolete { 0 } else { self.frames.len() as u64 }
+        match self.stage {
+            Stage::Committed => self.unpacked as u64,
+            _ if self.is_obsolete => 0,
+            _ => self.frames.len() as u64,
+        }
+    }
+
+    /// Returns the rewrite's page, for another visit.
+    pub(super) fn page(&self) -> PageSet {
+        let page = self.at.only_page().expect("a rewrite covers one page");
+        PageSet::of_chunk(page.chunk, 1 << page.page, self.criteria.cold_through)
     }
 
     fn abandon(&mut self, cx: &mut Context) {

@@ -204,6 +204,7 @@ fn kind_of(code: Code) -> FailureKind {
         | Code::NotPrimary
         | Code::SwitchoverRefused
         | Code::PeerInvalid
+        | Code::PeerRefused
         | Code::SnapshotInUse
         | Code::SnapshotLocked
         | Code::PrivateOrigin

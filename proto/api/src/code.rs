@@ -131,6 +131,8 @@ codes! {
     PeerUnreachable = "peer-unreachable" / FailedPrecondition,
     /// The peer cluster has violated the protocol, or has another mirror of that name.
     PeerInvalid = "peer-invalid" / FailedPrecondition,
+    /// The peer cluster has refused a request, for a reason that its operator must remove.
+    PeerRefused = "peer-refused" / FailedPrecondition,
     /// A block of a mirror's point can't be read.
     PointDamaged = "point-damaged" / DataLoss,
     /// The tenant does not exist.
@@ -235,6 +237,37 @@ codes! {
     Internal = "internal" / Internal,
     /// No metadata server could be reached.
     Unreachable = "unreachable" / Unavailable,
+}
+
+impl Code {
+    /// Returns whether a mirror's next round can succeed without an operator, after one has failed with this code: the
+    /// cause is an outage, a race with another change, or unknown.
+    pub fn is_transient_in_round(self) -> bool {
+        matches!(
+            self,
+            Code::Unreachable
+                | Code::PeerUnreachable
+                | Code::StoreUnreachable
+                | Code::Timeout
+                | Code::NotLeader
+                | Code::NotReady
+                | Code::NoMover
+                | Code::NotEnoughDevices
+                | Code::GroupWaits
+                | Code::Busy
+                | Code::NotAtOneInstant
+                | Code::SnapshotInUse
+                | Code::SnapshotNotFound
+                | Code::VolumeNotFound
+                | Code::VolumeAttached
+                | Code::StaleEpoch
+                | Code::StaleGeneration
+                | Code::StaleNumber
+                | Code::StaleTable
+                | Code::JobFailed
+                | Code::Internal
+        )
+    }
 }
 
 #[cfg(test)]

@@ -132,28 +132,36 @@ impl Peer<'_> {
         }
     }
 
-    /// Converts the peer's failure. Most codes would be mistaken for a state of the local cluster, and are replaced.
     fn refusal(&self, failure: &admin::JobFailure) -> Error {
-        let code = match failure.known_code() {
-            code @ (Code::MirrorNotFound
-            | Code::NotPrimary
-            | Code::SwitchoverRefused
-            | Code::VolumeAttached
-            | Code::PointDamaged
-            | Code::MarkUnusable
-            | Code::NoSpace
-            | Code::KeyUnavailable
-            | Code::PeerInvalid) => code,
-            Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Recovering => {
-                Code::PeerUnreachable
-            }
-            Code::Busy | Code::StaleGeneration | Code::SnapshotNotFound | Code::NotAtOneInstant | Code::GroupWaits => {
-                Code::Busy
-            }
-            _ => Code::JobFailed,
-        };
         let text = FreeText(&failure.message).truncate(JOB_TEXT_BYTES_MAX).to_line();
-        Error::new(code, format!("peer `{}` reports: {text}", self.name))
+        let message = format!("peer `{}` reports: {text}", self.name);
+        Error::new(local_code(failure.known_code()), message)
+    }
+}
+
+/// Converts the code of a peer's failure. Most codes would be mistaken for a state of the local cluster, and are
+/// replaced. The replacement still shows whether a retry can succeed, so that no command waits in vain.
+fn local_code(code: Code) -> Code {
+    match code {
+        Code::MirrorNotFound
+        | Code::NotPrimary
+        | Code::SwitchoverRefused
+        | Code::VolumeAttached
+        | Code::PointDamaged
+        | Code::MarkUnusable
+        | Code::NoSpace
+        | Code::KeyUnavailable
+        | Code::PeerInvalid
+        | Code::JobFailed => code,
+        Code::Unreachable
+        | Code::Timeout
+        | Code::NotLeader
+        | Code::NotReady
+        | Code::Internal
+        | Code::Recovering
+        | Code::Superseded => Code::PeerUnreachable,
+        _ if code.is_transient_in_round() => Code::Busy,
+        _ => Code::PeerRefused,
     }
 }
 
@@ -196,4 +204,18 @@ fn check_volumes(volumes: &[PeerVolume]) -> Result<()> {
         ensure((1..=VOLUME_BYTES_MAX).contains(size_bytes), "size of a volume")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_of_the_peer_is_transient_here_exactly_if_it_is_transient_there() {
+        for code in Code::ALL {
+            // To the follower, a recovery of the peer's metadata is an outage.
+            let is_transient = code.is_transient_in_round() || matches!(code, Code::Recovering | Code::Superseded);
+            assert_eq!(local_code(*code).is_transient_in_round(), is_transient, "{code:?}");
+        }
+    }
 }

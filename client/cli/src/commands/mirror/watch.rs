@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_api::MetaClient;
 use cairn_api::admin::*;
-use cairn_api::{Code, MetaClient};
 use cairn_ops::{Failure, FailureKind, Meter, Observer as _};
 
 use super::calls::get;
@@ -65,7 +65,7 @@ fn has_reached(mirror: &Mirror, goal: Goal, stalled: Duration) -> Result<bool, F
     let failure = Failure::of_job(&format!("a round of mirror `{name}`"), cause);
     let patience = match goal {
         _ if mirror.round.is_some() => JOB_WATCH_DEADLINE,
-        _ if !is_transient(cause.known_code(), failure.kind) => Duration::ZERO,
+        _ if !cause.known_code().is_transient_in_round() => Duration::ZERO,
         // Outlasts a ticket without an offer, so that the operator learns that the switchover has ended.
         Goal::Primary => JOB_WATCH_DEADLINE,
         Goal::NewPoint => MIRROR_STALL_BOUND,
@@ -83,25 +83,6 @@ fn has_reached(mirror: &Mirror, goal: Goal, stalled: Duration) -> Result<bool, F
              waits again."
         ),
     }))
-}
-
-/// Whether a retry can succeed without an operator: the cause is an outage, or a race with another round.
-fn is_transient(code: Code, kind: FailureKind) -> bool {
-    matches!(kind, FailureKind::Unreachable | FailureKind::Failed)
-        || matches!(
-            code,
-            Code::NoMover
-                | Code::NotEnoughDevices
-                | Code::GroupWaits
-                | Code::NotAtOneInstant
-                | Code::SnapshotInUse
-                | Code::SnapshotNotFound
-                | Code::StaleEpoch
-                | Code::StaleGeneration
-                | Code::StaleNumber
-                | Code::StaleTable
-                | Code::VolumeAttached
-        )
 }
 
 /// The progress bar of a command, and the messages that it has printed.
@@ -162,6 +143,8 @@ impl ProgressDisplay {
 
 #[cfg(test)]
 mod tests {
+    use cairn_api::Code;
+
     use super::*;
 
     fn failed_with(code: Code) -> Mirror {
@@ -181,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_tolerates_brief_peer_outage_but_fails_at_once_on_missing_key() {
+    fn watch_tolerates_brief_peer_outage_but_fails_at_once_on_missing_key_or_refusal_of_the_peer() {
         let mut cut = failed_with(Code::PeerUnreachable);
         assert_eq!(verdict(&cut, Goal::NewPoint, Duration::ZERO), Ok(false));
         assert_eq!(
@@ -190,11 +173,10 @@ mod tests {
         );
         cut.round = Some(JobProgress::default());
         assert_eq!(verdict(&cut, Goal::NewPoint, MIRROR_STALL_BOUND), Ok(false));
-        let keyless = failed_with(Code::KeyUnavailable);
-        assert_eq!(
-            verdict(&keyless, Goal::NewPoint, Duration::ZERO),
-            Err(FailureKind::Refused)
-        );
+        for code in [Code::KeyUnavailable, Code::PeerRefused] {
+            let result = verdict(&failed_with(code), Goal::NewPoint, Duration::ZERO);
+            assert_eq!(result, Err(FailureKind::Refused));
+        }
     }
 
     #[test]

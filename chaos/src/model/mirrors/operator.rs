@@ -192,7 +192,6 @@ impl World {
             mirror,
             request,
             volumes: vec![id],
-            is_peer_empty: false,
         })
     }
 

@@ -64,8 +64,16 @@ impl Peer<'_> {
     /// Returns the peer's new description, and the id of the new point.
     pub(crate) async fn take_point(&self) -> Result<(PeerMirror, u64)> {
         let response = self.call(Operation::TakePoint(TakePointRequest {})).await?;
-        let point = response.point;
-        Ok((description_in(response)?, point))
+        let id = response.point;
+        let mut mirror = description_in(response)?;
+        // A primary without members keeps no record of its point, which is empty (MR11).
+        if mirror.role() == admin::MirrorRole::Primary && mirror.volumes.is_empty() {
+            mirror.points = vec![PeerPoint {
+                id,
+                ..PeerPoint::default()
+            }];
+        }
+        Ok((mirror, id))
     }
 
     /// Releases `points`. With the `local` state, also tells the peer of the last point and of what it lacks (MR19).

@@ -224,6 +224,10 @@ impl Leader {
     pub fn poll_point(&mut self, cx: &Context<'_>, name: &str, random: u64) -> Result<u64, Refusal> {
         cx.check_leader()?;
         let mirror = cx.state.mirror(name)?;
+        // An empty point has no snapshots, so only the follower records it (MR11).
+        if mirror.members.is_empty() {
+            return Ok(random.max(1));
+        }
         let busy = |what: &str| Refusal::new(Code::Busy, format!("the point is waiting for {what}: try again"));
         self.term.mirrors.refresh(cx.state, cx.now);
         // A new leader that does not know the devices yet tries all members.

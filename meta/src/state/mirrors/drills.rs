@@ -9,7 +9,7 @@ use crate::state::command::{CloneVolume, CreateVolume, VolumeSettings};
 use crate::state::history::RequestId;
 use crate::state::identity::IdentitySource;
 use crate::state::model::State;
-use crate::state::{Outcome, Refusal};
+use crate::state::{Outcome, Refusal, invalid};
 
 record! {
     /// Command that atomically clones all volumes of a follower's last point. Idempotent by request id.
@@ -30,7 +30,15 @@ impl State {
             if mirror.is_retry(command.request) {
                 return Ok(());
             }
-            for (key, layer) in state.complete_point(mirror)?.layers {
+            let layers = state.complete_point(mirror)?.layers;
+            if layers.is_empty() {
+                return Err(invalid(format!(
+                    "the last point of mirror `{0}` has no volumes: run `cairn mirror add` at the primary, and then \
+                     `cairn mirror sync {0}` here",
+                    mirror.name
+                )));
+            }
+            for (key, layer) in layers {
                 let id = mirror.members[&key];
                 let source = &state.volumes[&id];
                 let volume = CreateVolume {

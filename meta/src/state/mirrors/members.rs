@@ -69,8 +69,6 @@ record! {
         pub mirror: MirrorRef,
         pub request: RequestId,
         pub volumes: Vec<VolumeId>,
-        /// At a follower: whether a probe has found that the primary has no members, so that no round will retire any.
-        pub is_peer_empty: bool,
     }
 }
 
@@ -305,14 +303,7 @@ impl State {
                 }
                 mirror.vacancies.forget(volume);
             }
-            // The mirror may have begun a switchover since the probe.
-            let is_abandoned = command.is_peer_empty && mirror.ticket.is_none() && mirror.offer.is_none();
-            for id in &ids {
-                match state.check_may_leave(mirror, *id) {
-                    Err(refusal) if refusal.code == Code::NotPrimary && is_abandoned => state.abandon_copy(mirror, *id),
-                    result => result?,
-                }
-            }
+            ids.iter().try_for_each(|id| state.check_may_leave(mirror, *id))?;
             ids.iter().try_for_each(|id| state.release_member(time_ms, mirror, *id))
         })
     }
@@ -395,9 +386,8 @@ impl State {
         mirror.members.remove(&member.key);
         mirror.skipped.remove(&member.key);
         mirror.points.retain_mut(|point| {
-            point.layers.remove(&member.key);
             point.skipped.remove(&member.key);
-            !point.layers.is_empty()
+            point.layers.remove(&member.key).is_none() || !point.layers.is_empty()
         });
         self.release_unused_snapshots(time_ms, mirror, id);
     }

@@ -95,6 +95,7 @@ record! {
         /// The number of points that this side has taken at the peer's request.
         pub points_taken: u64,
         /// The id and the Unix time in milliseconds of the newest point that both sides are known to have had.
+        /// The id is 0 if this side is a primary that had no members then.
         pub replicated: Option<(u64, u64)>,
         /// The volumes that the follower lacks in that point (MR19).
         pub skipped: SkippedVolumes,

@@ -8,7 +8,7 @@ use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::planted::Planted;
 
 use super::{LastPoint, Mirror, MirrorRef, MirrorRole, Point, SkippedVolumes};
-use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, UNDONE_KEPT_MS};
+use crate::limits::{MIRROR_PACE_MS, SNAPSHOT_FREE_PERCENT_MIN, UNDONE_KEPT_MS};
 use crate::state::backups::JobSpec;
 use crate::state::codec::record;
 use crate::state::history::{OmittedVolumes, POINT_SCHEDULE, RequestId, SnapshotOptions, utc_stamp};
@@ -80,8 +80,16 @@ impl State {
         self.change_mirror(time_ms, &command.mirror, |state, mirror| {
             mirror.check_primary()?;
             // The point names a volume that can't join, and the members go on (MR18).
-            let _ = state.add_selected(time_ms, mirror);
-            Ok(())
+            let added = state.add_selected(time_ms, mirror);
+            if !mirror.members.is_empty() {
+                return Ok(());
+            }
+            // The follower of an empty mirror lacks nothing (MR11). The pace bounds the peer's share of the Raft log.
+            if mirror.replicated.is_none() || mirror.lag_ms(time_ms) >= MIRROR_PACE_MS {
+                mirror.replicated = Some((0, time_ms));
+            }
+            mirror.skipped.clear();
+            added
         })
     }
 
@@ -103,10 +111,7 @@ impl State {
         let mirror = self.mirror(name)?;
         mirror.check_primary()?;
         if mirror.members.is_empty() {
-            return Err(invalid(format!(
-                "mirror `{name}` has no volumes: run `cairn mirror add` at the primary, or `cairn mirror delete` in \
-                 both clusters"
-            )));
+            return Err(invalid(format!("mirror `{name}` has no volumes to take snapshots of")));
         }
         let taken = mirror.members.values().filter(|id| !omitted.contains_key(id));
         let names = taken.map(|id| (*id, point_name(point))).collect();

@@ -139,6 +139,10 @@ impl State {
                 ..Point::default()
             });
         }
+        let empty = mirror.points.last().filter(|it| it.layers.is_empty());
+        if let Some(point) = empty.filter(|_| mirror.role == MirrorRole::Follower) {
+            return Ok(point.clone());
+        }
         let advice = match mirror.role {
             MirrorRole::Primary => "run this at the follower",
             MirrorRole::Follower => "wait for a round to finish",

@@ -209,7 +209,8 @@ impl State {
             mirror.set_writing(true)?;
             let is_known =
                 mirror.points.iter().any(|it| it.id == command.point) && !state.planted.is(Planted::MirrorAnyOffer);
-            if command.point == 0 || command.volumes.is_empty() || is_known {
+            let is_empty_offer = command.volumes.is_empty() && mirror.ticket.is_some();
+            if command.point == 0 || is_empty_offer || is_known {
                 return Err(peer_invalid("point"));
             }
             mirror.check_churn(time_ms)?;

@@ -139,7 +139,7 @@ impl State {
     }
 
     /// Provides the volumes of `command` that are not `skipped`, and adds those that this side refuses to that list.
-    /// Fails, and changes nothing, if none is left.
+    /// Fails, and changes nothing, if that leaves out all of them.
     fn provide_or_skip(
         &mut self,
         time_ms: u64,
@@ -163,7 +163,7 @@ impl State {
                 }
             }
         }
-        if skipped.len() < command.volumes.len() {
+        if skipped.len() < command.volumes.len() || command.volumes.is_empty() {
             return Ok(skipped);
         }
         Err(first_refusal.unwrap_or_else(|| mirror.stale_round()))

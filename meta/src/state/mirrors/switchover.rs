@@ -78,8 +78,15 @@ impl State {
                 return Ok(());
             }
             state.add_selected(time_ms, mirror)?;
-            if mirror.role != MirrorRole::Primary || mirror.members.is_empty() {
-                return Err(mirror.refuse_switchover("only a primary with volumes can hand over"));
+            if mirror.role != MirrorRole::Primary {
+                return Err(mirror.refuse_switchover("only a primary can hand over"));
+            }
+            if mirror.members.is_empty() {
+                let message = format!(
+                    "mirror `{}` has no volumes to hand over: promote it with --force, which loses nothing",
+                    mirror.name
+                );
+                return Err(Refusal::new(Code::SwitchoverRefused, message));
             }
             let point = state.take_final_point(time_ms, mirror)?;
             if !state.planted.is(Planted::MirrorOfferBeforeClose) {

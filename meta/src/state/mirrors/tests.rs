@@ -1,5 +1,6 @@
 //! Mirrors in the state machine. The model in `chaos` covers the interleavings of two sides.
 
+mod empty;
 mod skipped;
 
 use cairn_api::limits::MIRROR_POINTS_MAX;

@@ -182,17 +182,14 @@ async fn remove(meta: &MetaClient, Members { name, volumes }: &Members) -> Resul
         "removed {} from mirror {name}; no volume was deleted\n",
         volumes.join(", ")
     );
-    if mirror.role() == MirrorRole::Primary && mirror.volumes.is_empty() {
-        text += &format!(
-            "Cluster {} keeps its copies. To release them, run this command there. The mirror is empty: add a \
-             volume, or delete it in both clusters.\n",
-            mirror.peer
-        );
-    } else if mirror.role() == MirrorRole::Primary {
+    if mirror.role() == MirrorRole::Primary {
         text += &format!(
             "Cluster {} keeps its copies. To release them, run this command there after the next round.\n",
             mirror.peer
         );
+        if mirror.volumes.is_empty() {
+            text += "The mirror is empty: add a volume, or delete it in both clusters.\n";
+        }
     }
     Ok(Report { mirror, text })
 }

@@ -189,3 +189,28 @@ fn restored_replacement_and_its_labels_are_there_after_a_switchover() {
     says(&b, 0, "volume show db", "tier=gold");
     says(&b, 6, "volume delete db", "will leave mirror `shop`");
 }
+
+/// MR11
+#[test]
+fn empty_mirror_completes_its_rounds_changes_roles_and_takes_new_members() {
+    let (a, b, _link) = sites(1);
+    ask(&a, "mirror create shop local --peer b --every 1d");
+    ask(&a, "mirror remove shop local");
+    says(&b, 0, "mirror follow shop --peer a", "copied no volumes");
+    let db = filled(&a, "db", MIB);
+    ask(&a, "mirror add shop db");
+    sync_and_compare(&b, &db);
+
+    ask(&a, "volume delete db --now --yes");
+    says(&b, 0, "mirror sync shop", "copied no volumes");
+    assert_eq!(member(&b, "db")["retired"], true);
+    for site in [&a, &b] {
+        says(site, 0, "mirror show shop", "on schedule");
+    }
+
+    says(&b, 6, "mirror promote shop", "--force");
+    ask(&b, "mirror promote shop --force --yes");
+    ask(&a, "mirror demote shop --yes");
+    ask(&b, "mirror add shop db");
+    sync_and_compare(&a, &db);
+}

@@ -75,6 +75,7 @@ fn copy_does_not_join_and_members_can_leave_and_return() {
 
     ask(&a, "volume set db --remove-label tier");
     says(&a, 0, "mirror remove shop db log", "The mirror is empty");
+    ask(&b, "mirror sync shop");
     ask(&b, "mirror remove shop db log");
     at(&b, &db).assert_is("db");
 }

@@ -14,7 +14,7 @@ use cairn_meta::state::{Refusal, State};
 use cairn_proto::ids::VolumeId;
 use tonic::Status;
 
-use self::polling::{MirrorCall, has_code};
+use self::polling::MirrorCall;
 use crate::api::call::{Call, refusal_status};
 
 service! {
@@ -213,24 +213,11 @@ async fn update_mirror(call: Call, request: UpdateMirrorRequest) -> Result<Mirro
 async fn remove_mirror_volumes(call: Call, request: RemoveMirrorVolumesRequest) -> Result<MirrorChange, Status> {
     let target = MirrorCall::new(call, &request.name);
     let mirror = target.record().await?;
-    let mut remove = command::RemoveMirrorVolumes {
+    let remove = command::RemoveMirrorVolumes {
         mirror: mirror.to_ref(),
         request: parse_id(&request.id)?,
         volumes: target.volume_ids(request.volumes).await?,
-        is_peer_empty: false,
     };
-    // A primary without members takes no point, so no round can retire the follower's last ones.
-    if has_code(&target.plan(&remove.clone().into(), false).await, Code::NotPrimary) {
-        match target.probe(remove.request, &mirror.peer).await {
-            Ok(None) => return Ok(waiting(PEER_RESPONSE)),
-            Ok(Some(peer)) => {
-                remove.is_peer_empty =
-                    peer.id == mirror.id && peer.role() == MirrorRole::Primary && peer.volumes.is_empty();
-            }
-            // The command's own refusal says more.
-            Err(_) => {}
-        }
-    }
     target.change(remove.into()).await
 }
 

@@ -130,6 +130,6 @@ impl MirrorCall {
     }
 }
 
-pub(super) fn has_code<T>(result: &Result<T, Status>, code: Code) -> bool {
+fn has_code<T>(result: &Result<T, Status>, code: Code) -> bool {
     result.as_ref().is_err_and(|status| code_of(status) == Some(code))
 }

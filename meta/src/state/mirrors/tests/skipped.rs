@@ -95,7 +95,6 @@ fn follower_keeps_the_last_point_with_a_skipped_member_until_that_has_caught_up(
         mirror: site.mirror().to_ref(),
         request: RequestId([1; 16]),
         volumes: vec![W],
-        is_peer_empty: false,
     };
     assert_eq!(site.refused(remove), Code::NotPrimary);
 
@@ -207,24 +206,6 @@ fn deleted_copy_marks_the_last_point() {
     let volume = by_name("w");
     site.apply(DeleteVolume { volume, force: true }).unwrap();
     assert_eq!(codes(&site.mirror().skipped), [("w", "volume-not-found")]);
-}
-
-#[test]
-fn follower_releases_its_last_members_without_a_round_if_the_primary_has_none() {
-    let mut site = follower();
-    for id in [V, W] {
-        let remove = |site: &Fixture, is_peer_empty| RemoveMirrorVolumes {
-            mirror: site.mirror().to_ref(),
-            request: RequestId([id.0 as u8; 16]),
-            volumes: vec![id],
-            is_peer_empty,
-        };
-        assert!(site.0.complete_point(site.mirror()).is_ok());
-        assert_eq!(site.refused(remove(&site, false)), Code::NotPrimary);
-        site.apply(remove(&site, true)).unwrap();
-    }
-    site.apply(attach("w", 7, false)).unwrap();
-    site.copy_point(2, &["x"]);
 }
 
 #[test]

@@ -451,7 +451,6 @@ pub(super) fn remove_member(sites: &mut Sites) -> Result {
     let removal = RemoveMirrorVolumes {
         mirror: sites.mirror(),
         request: request(sites),
-        is_peer_empty: false,
         volumes: vec![sites.id()],
     };
     sites.run(removal)

@@ -29,7 +29,7 @@ fn pick<'a>(draw: &mut Draw<'a>) -> Option<(&'a Backup, String, Source)> {
     ))
 }
 
-fn backing_up(draw: &Draw, volume: &Volume, options: &str) -> Step {
+pub(super) fn backing_up(draw: &Draw, volume: &Volume, options: &str) -> Step {
     let was_replaced = |it: &Backup| it.former_volume.is_some() && it.series.ends_with(&format!("-{}", volume.id));
     let take_back = draw.view.backups.iter().any(was_replaced).then_some(" --take-back");
     let line = format!(

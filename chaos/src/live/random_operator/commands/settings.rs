@@ -1,9 +1,11 @@
 //! The commands that change the settings of volumes, their schedules and profiles, and who may use them.
 
+use super::backups::backing_up;
 use super::{Draw, Entry, Sequence};
 use crate::live::random_operator::limits::REPLICAS;
 use crate::live::random_operator::protection::Guard;
 use crate::live::random_operator::step::{Action, Effect, Step};
+use crate::live::random_operator::view::Volume;
 
 pub(super) const ENTRIES: &[Entry] = &[
     Entry("volume set", 8, set),
@@ -23,6 +25,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     Entry("schedule set", 3, set_label_schedule),
     Entry("schedule remove", 2, remove_schedule),
     Entry("schedule cancel-expiry", 10, cancel_expiry),
+    Entry("schedule cancel-expiry", 2, purge_and_cancel_expiry),
     Entry("profile create", 1, create_profile),
     Entry("profile set", 2, set_profile),
     Entry("profile delete", 1, delete_profile),
@@ -157,6 +160,23 @@ fn remove_schedule(draw: &mut Draw) -> Option<Sequence> {
 fn cancel_expiry(draw: &mut Draw) -> Option<Sequence> {
     let name = draw.pick(&draw.view.expiries)?;
     Some(vec![draw.run(format!("schedule cancel-expiry {name}"))])
+}
+
+/// Purges a volume that has backups and a schedule with an expiry. Independent steps rarely get there.
+fn purge_and_cancel_expiry(draw: &mut Draw) -> Option<Sequence> {
+    let view = draw.view;
+    let is_free = |it: &Volume| it.locked_until_unix_ms.is_none() && view.snapshots_of(it.id).all(|it| it.clones == 0);
+    let volume = draw.volume_where(is_free).filter(|_| view.live().count() > 2)?;
+    let (id, name) = (volume.id, &volume.name);
+    let schedule = format!("schedule set stored --volume {name} --every 1m --keep 2 --to local --expire-deleted 1d");
+    Some(vec![
+        backing_up(draw, volume, ""),
+        draw.run(schedule)
+            .with([Effect::Asks(id, Guard::Schedule("stored".to_string()))]),
+        draw.run(format!("volume delete {name} --now"))
+            .with([Effect::Deletes(id, true)]),
+        draw.run(format!("schedule cancel-expiry {name}")),
+    ])
 }
 
 fn create_profile(draw: &mut Draw) -> Option<Sequence> {

@@ -82,7 +82,7 @@ impl Image {
 /// The states that something may have. There are several after a command with an unknown result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Expected {
-    /// The model can't know the state, as of a mirror's copy before its first point. The next read settles it.
+    /// The model can't know the state, as of a mirror's incomplete copy in the trash. The next read settles it.
     Any,
     OneOf(BTreeSet<Image>),
 }
@@ -94,6 +94,9 @@ impl From<Image> for Expected {
 }
 
 impl Expected {
+    /// Permits no state.
+    pub(super) const NONE: Expected = Expected::OneOf(BTreeSet::new());
+
     /// Also permits the states of `other`.
     pub(super) fn add(&mut self, other: &Expected) {
         match (&mut *self, other) {
@@ -124,7 +127,7 @@ impl Expected {
             return Ok(());
         }
         let nearest = images.iter().min_by_key(|image| image.wrong_blocks(seen).count());
-        let nearest = nearest.expect("at least one state is permitted");
+        let nearest = nearest.ok_or("no volume has had contents that it could have received")?;
         Err(match nearest.wrong_blocks(seen).next() {
             None => format!("it has {} blocks instead of {}", seen.0.len(), nearest.0.len()),
             Some(index) => format!(

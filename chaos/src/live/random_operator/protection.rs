@@ -72,8 +72,11 @@ impl fmt::Display for Guard {
 pub(super) fn guards(view: &View, volume: &Volume) -> BTreeSet<Guard> {
     let mut guards = BTreeSet::from([Guard::Exists]);
     guards.extend(volume.is_live().then_some(Guard::Live));
-    let origins = std::iter::successors(Some(volume), |it| view.volume(it.origin.as_ref()?.volume_id));
-    let fewest = origins.take(view.volumes.len()).map(Volume::wanted_replicas).min();
+    let fewest = view
+        .origins_of(volume)
+        .chain([volume])
+        .map(Volume::wanted_replicas)
+        .min();
     guards.extend((2..=fewest.unwrap_or(0)).map(Guard::Replicas));
     if let Some(key) = &volume.key {
         guards.extend([Guard::Encrypted, Guard::Kek(key.kek.clone())]);

@@ -178,6 +178,11 @@ impl Outcome {
         guard.is_topic_of(&self.said())
     }
 
+    /// Returns the list of skipped volumes, if the command has failed only because its round has copied just the rest.
+    pub(super) fn skipped(&self) -> Option<&str> {
+        Some(self.message.split_once(", but skipped:")?.1)
+    }
+
     pub(super) fn names(&self, volume: &str) -> bool {
         mentions(&self.said(), volume)
     }

@@ -256,7 +256,10 @@ impl<'a> User<'a> {
             };
             was_sent |= !matches!(result, Err(GuestError::Refused(_)));
             match result {
-                Err(error @ GuestError::Refused(_)) if was_sent && must_stay => Err(error),
+                Err(error @ GuestError::Refused(_)) if must_stay && (was_sent || self.is_offered(site, source)) => {
+                    sites.note(format!("{} `{step}` is retried, because {error}", self.name));
+                    Err(error)
+                }
                 Err(error @ GuestError::Broken(_)) => Err(error),
                 result => Ok(result),
             }
@@ -277,6 +280,21 @@ impl<'a> User<'a> {
                 (Outcome::of(Ok(())), wrong.map(|words| (FailureKind::Data, words)))
             }
         }
+    }
+
+    /// Returns whether the export must open `source` under the name that the user knows. That is not so if a switchover
+    /// or a job has changed its volume since the last list.
+    fn is_offered(&self, site: Site, source: &Source) -> bool {
+        let (Source::Volume(id) | Source::Snapshot(id, _)) = source else {
+            unreachable!("no guest uses {source:?}");
+        };
+        let usable_name = |view: &View| Some(view.volume(*id).filter(|it| it.is_usable())?.name.clone());
+        let known = usable_name(self.model.view(site));
+        known.is_some()
+            && self
+                .list(site, |_| false)
+                .ok()
+                .is_none_or(|view| usable_name(&view) == known)
     }
 
     /// Returns false for a snapshot that the cluster may delete at any time.

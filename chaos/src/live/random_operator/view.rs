@@ -62,6 +62,17 @@ impl View {
         all.filter(move |snapshot| snapshot.volume_id == id && snapshot.is_readable())
     }
 
+    /// Returns the volume from which `volume` reads as a clone, then the one from which that reads, and so on.
+    pub(super) fn origins_of<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a Volume> {
+        let chain = std::iter::successors(Some(volume), |it| self.volume(it.origin.as_ref()?.volume_id));
+        chain.skip(1).take(self.volumes.len())
+    }
+
+    /// Returns whether the mirror's last point lacks the volume of this name.
+    pub(super) fn skips(&self, name: &str) -> bool {
+        self.mirror.iter().flat_map(|it| &it.skipped).any(|it| it.name == name)
+    }
+
     pub(super) fn role(&self) -> Option<Role> {
         self.mirror.as_ref().map(|mirror| mirror.role)
     }
@@ -77,6 +88,8 @@ impl View {
 pub(super) struct Volume {
     pub id: u64,
     pub name: String,
+    /// A mirror's copy has that of its member, and a replacement that of the replaced volume.
+    pub uuid: String,
     pub size_bytes: u64,
     pub replicas: u32,
     pub replica_change: Option<ReplicaChange>,
@@ -198,6 +211,13 @@ pub(super) struct Mirror {
     pub name: String,
     pub role: Role,
     pub volumes: Vec<Member>,
+    /// The volumes that the last point lacks.
+    pub skipped: Vec<Skipped>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct Skipped {
+    pub name: String,
 }
 
 #[derive(Clone, Default, Debug, Deserialize)]

@@ -77,6 +77,7 @@ fn site(rng: &mut Rng) -> View {
             name: "u1".into(),
             role,
             volumes: vec![member(false), member(true)],
+            skipped: Vec::new(),
         }),
         has_profile: rng.chance(1, 2),
     }

@@ -4,7 +4,7 @@ use super::{Model, Verdict, VolumeModel};
 use crate::live::random_operator::contents::{Expected, Image};
 use crate::live::random_operator::protection::{Guard, Loss, guards};
 use crate::live::random_operator::step::{Outcome, Source};
-use crate::live::random_operator::view::Site;
+use crate::live::random_operator::view::{Member, Site, Volume, mentions};
 use crate::live::report::{Failure, FailureKind};
 
 /// The members of a mirror, and the copies that must be equal to them.
@@ -26,14 +26,34 @@ struct Original {
 }
 
 impl Model {
+    /// Returns the states that the member of `copy` has had at the other site, from the index `from` of its `offered`.
+    pub(super) fn sent_to<'a>(
+        &'a self,
+        site: Site,
+        copy: &'a VolumeModel,
+        from: usize,
+    ) -> impl Iterator<Item = &'a Expected> {
+        let source = &self.sites[site.other() as usize];
+        let states = source.offered[from..].iter();
+        let own = states.filter(|(id, _)| !source.volumes[id].uuids.is_disjoint(&copy.uuids));
+        own.map(|(_, state)| state)
+    }
+
     /// Notes that a volume has become a follower, or has ceased to be one.
-    pub(super) fn note_role(&mut self, site: Site, id: u64, is_follower: bool) {
+    pub(super) fn note_role(&mut self, site: Site, listed: &Volume) {
+        let (id, is_follower) = (listed.id, listed.follower);
         let volume = &self.sites[site as usize].volumes[&id];
         if volume.follows_from.is_some() == is_follower {
             return;
         }
-        let received = self.expected(site, &Source::Volume(id));
-        let sent = Expected::union(&self.sites[site.other() as usize].offered);
+        // A copy that has never been complete goes to the trash with a part of a round.
+        let is_incomplete = !listed.is_live();
+        let received = if is_incomplete {
+            Expected::Any
+        } else {
+            self.expected(site, &Source::Volume(id))
+        };
+        let sent = Expected::union(self.sent_to(site, volume, 0).chain([&Expected::NONE]));
         let own = &mut self.sites[site as usize];
         let volume = own.volumes.get_mut(&id).expect("the volume was found above");
         volume.follows_from = is_follower.then_some(0);
@@ -55,9 +75,14 @@ impl Model {
         }
     }
 
-    pub(super) fn comparison(&self, site: Site, is_switchover: bool) -> Comparison {
+    /// Lists the members and their copies, except for those that the command has reported as skipped.
+    pub(super) fn comparison(&self, site: Site, is_switchover: bool, outcome: &Outcome) -> Comparison {
         let (view, source) = (self.view(site), &self.sites[site.other() as usize]);
-        let members = source.view.members().filter_map(|member| {
+        // The message has the follower's names, which may differ from those of the primary.
+        let report = outcome.skipped();
+        let is_copied =
+            |it: &&Member| report.is_none_or(|text| !mentions(text, &it.name) && !source.view.skips(&it.name));
+        let members = source.view.members().filter(is_copied).filter_map(|member| {
             let volume = source.volumes.get(&member.volume_id)?;
             let schedules = view.schedules.iter().map(|it| Guard::Schedule(it.name.clone()));
             Some(Original {
@@ -66,10 +91,13 @@ impl Model {
                 schedules: Vec::from_iter(schedules.filter(|it| is_switchover && volume.promised.contains(it))),
             })
         });
-        let copies = view.members().filter_map(|member| match &member.snapshot {
-            _ if is_switchover => Some((member.volume_id, member.name.clone())),
-            point => Some((member.volume_id, format!("{}@{}", member.name, point.as_ref()?))),
-        });
+        let copies = view
+            .members()
+            .filter(is_copied)
+            .filter_map(|member| match &member.snapshot {
+                _ if is_switchover => Some((member.volume_id, member.name.clone())),
+                point => Some((member.volume_id, format!("{}@{}", member.name, point.as_ref()?))),
+            });
         Comparison {
             site,
             copies: copies.collect(),

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 pub(super) use self::mirrors::Comparison;
+use self::promises::Membership;
 use super::contents::{Expected, Image};
 use super::limits::BLOCK_BYTES;
 use super::protection::{Guard, Loss};
@@ -33,8 +34,9 @@ struct SiteModel {
     backups: BTreeMap<(String, String), BackupModel>,
     /// The volumes that commands have requested, and that are not listed yet.
     requested: BTreeMap<String, VolumeModel>,
-    /// Each state that a volume has had here while it took guests, in order. A round may have copied any of them.
-    offered: Vec<Expected>,
+    /// Each state that a volume has had here while it took guests, in order and with the volume's id. A round may have
+    /// copied any of them.
+    offered: Vec<(u64, Expected)>,
 }
 
 #[derive(Clone, Debug)]
@@ -47,6 +49,9 @@ struct VolumeModel {
     is_encrypted: bool,
     /// For a follower: the index in the other site's `offered` from which it may have received states.
     follows_from: Option<usize>,
+    /// All UUIDs with which it was listed. They link a copy to its member, whatever their names are.
+    uuids: BTreeSet<String>,
+    membership: Membership,
 }
 
 impl VolumeModel {
@@ -58,6 +63,8 @@ impl VolumeModel {
             promised: BTreeSet::new(),
             is_encrypted: false,
             follows_from: None,
+            uuids: BTreeSet::new(),
+            membership: Membership::None,
         }
     }
 }
@@ -98,9 +105,11 @@ impl Model {
         let known = match source {
             Source::Filled(blocks, stamp) => Some(Image::filled(*blocks, *stamp).into()),
             Source::Volume(id) => own.volumes.get(id).map(|volume| {
-                let offered = &self.sites[site.other() as usize].offered;
-                let received = &offered[volume.follows_from.unwrap_or(offered.len())..];
-                Expected::union(received.iter().chain([&volume.contents]))
+                let received = volume
+                    .follows_from
+                    .into_iter()
+                    .flat_map(|from| self.sent_to(site, volume, from));
+                Expected::union(received.chain([&volume.contents]))
             }),
             Source::Snapshot(id, layer) => own.snapshots.get(&(*id, *layer)).cloned(),
             Source::Backup(series, name) => own.backup(series, name).map(|it| it.contents.clone()),
@@ -207,8 +216,10 @@ impl Model {
                     backups.filter(|(it, _)| it.0 == *series && name.as_ref().is_none_or(|name| it.1 == *name));
                 doomed.for_each(|(_, backup)| backup.is_kept = false);
             }
-            Effect::Syncs(follower) if outcome.is_ok => verdict.comparison = Some(self.comparison(*follower, false)),
-            Effect::SwitchesOver if outcome.is_ok => verdict.comparison = Some(self.comparison(site, true)),
+            Effect::Syncs(follower) if outcome.is_ok || outcome.skipped().is_some() => {
+                verdict.comparison = Some(self.comparison(*follower, false, outcome))
+            }
+            Effect::SwitchesOver if outcome.is_ok => verdict.comparison = Some(self.comparison(site, true, outcome)),
             Effect::BacksUp(_) | Effect::Syncs(_) | Effect::SwitchesOver | Effect::Exports(_) => {}
             // These concern only the promises.
             Effect::Asks(..) | Effect::Ends(..) | Effect::Deletes(..) => {}
@@ -289,15 +300,19 @@ impl Model {
             }
             if !own.volumes.contains_key(&listed.id) {
                 let requested = (!listed.follower).then(|| own.requested.remove(&listed.name)).flatten();
-                let volume = requested.unwrap_or_else(|| VolumeModel::new(&listed.name, Expected::Any));
-                own.offered.extend((!listed.follower).then(|| volume.contents.clone()));
+                // A new copy has only what it receives.
+                let contents = if listed.follower { Expected::NONE } else { Expected::Any };
+                let volume = requested.unwrap_or_else(|| VolumeModel::new(&listed.name, contents));
+                own.offered
+                    .extend((!listed.follower).then(|| (listed.id, volume.contents.clone())));
                 own.volumes.insert(listed.id, volume);
             }
             own.volumes.entry(listed.id).and_modify(|volume| {
                 volume.name.clone_from(&listed.name);
                 volume.is_encrypted = listed.key.is_some();
+                volume.uuids.insert(listed.uuid.clone());
             });
-            self.note_role(site, listed.id, listed.follower);
+            self.note_role(site, &listed);
         }
     }
 
@@ -317,7 +332,7 @@ impl SiteModel {
     fn set_contents(&mut self, id: u64, contents: Expected) {
         if let Some(volume) = self.volumes.get_mut(&id) {
             volume.history.add(&contents);
-            self.offered.push(contents.clone());
+            self.offered.push((id, contents.clone()));
             volume.contents = contents;
         }
     }

@@ -18,6 +18,7 @@ fn volume(id: u64, name: &str) -> Volume {
     Volume {
         id,
         name: name.into(),
+        uuid: name.into(),
         replicas: 3,
         ..Volume::default()
     }
@@ -35,7 +36,12 @@ fn mirror(role: Role, members: &[(u64, &str)]) -> Option<Mirror> {
         snapshot: Some("point".into()),
     };
     let (name, volumes) = ("m".into(), members.iter().map(member).collect());
-    Some(Mirror { name, role, volumes })
+    Some(Mirror {
+        name,
+        role,
+        volumes,
+        skipped: Vec::new(),
+    })
 }
 
 fn guards_of(verdict: &Verdict) -> Vec<(&str, Guard)> {
@@ -269,7 +275,15 @@ fn a_volume_may_vanish_only_when_it_is_purged_and_has_no_lock() {
 fn lowering_an_origin_is_a_loss_for_its_clone_unless_the_command_says_so() {
     for (question, losses) in [
         ("db will have two replicas. Go on?", 1),
-        ("Its clone will have fewer replicas too. Go on?", 0),
+        ("db has a clone, and will have two replicas. Go on?", 1),
+        (
+            "The data that 1 of its clones read from `other` will have only 2 replicas.",
+            1,
+        ),
+        (
+            "The data that 1 of its clones read from `db` will have only 2 replicas.",
+            0,
+        ),
     ] {
         let mut rig = Rig::new();
         rig.a.volumes[1].origin = Some(Origin {
@@ -298,6 +312,26 @@ fn a_volume_from_the_trash_must_be_mirrored_again_unless_its_deletion_said_other
         let deleted = rig.step_at(Site::A, &[Effect::Deletes(1, false)], &Outcome { question, ..ok() });
         assert_eq!(deleted.losses, []);
         rig.a.volumes[0].trashed_unix_ms = None;
+        assert_eq!(guards_of(&rig.step(&[])), vec![("db", Guard::Mirror); losses]);
+    }
+}
+
+#[test]
+fn a_member_from_the_trash_must_rejoin_if_it_still_has_its_uuid_and_the_site_is_the_primary() {
+    for (role, uuid, losses) in [
+        (Role::Primary, "db", 1),
+        (Role::Primary, "new", 0),
+        (Role::Follower, "db", 0),
+    ] {
+        let mut rig = Rig::new();
+        rig.a.mirror = mirror(Role::Primary, &[(1, "db")]);
+        rig.a.volumes[0].mirror = Some("m".into());
+        rig.step(&[]);
+        (rig.a.volumes[0].mirror, rig.a.volumes[0].trashed_unix_ms) = (None, Some(1));
+        let question = "`db` will leave mirror `m`.".to_string();
+        rig.step_at(Site::A, &[Effect::Deletes(1, false)], &Outcome { question, ..ok() });
+        rig.a.mirror = mirror(role, &[]);
+        (rig.a.volumes[0].uuid, rig.a.volumes[0].trashed_unix_ms) = (uuid.into(), None);
         assert_eq!(guards_of(&rig.step(&[])), vec![("db", Guard::Mirror); losses]);
     }
 }
@@ -342,6 +376,36 @@ fn a_point_that_is_stale_or_swapped_or_lacks_a_member_is_a_finding() {
         guards_of(&rig.copy(Effect::Syncs(Site::B), &[3])),
         [("log", Guard::Mirror)]
     );
+}
+
+#[test]
+fn a_round_that_skips_a_member_must_have_copied_the_others() {
+    for (stamp, findings) in [(3, 0), (1, 1)] {
+        let mut rig = Rig::new();
+        rig.follow();
+        rig.write(1, 3);
+        let outcome = Outcome::of(Err("copied db, but skipped: `log`: no key".into()));
+        let comparison = rig
+            .step_at(Site::B, &[Effect::Syncs(Site::B)], &outcome)
+            .comparison
+            .unwrap();
+        assert_eq!(comparison.copies, [(11, "db@point".to_string())]);
+        let verdict = rig.model.compare(&comparison, &[bytes(0..BLOCKS, stamp)], &outcome);
+        assert_eq!((verdict.findings.len(), verdict.losses.len()), (findings, 0));
+    }
+}
+
+#[test]
+fn a_failover_gives_each_copy_a_state_of_its_own_member_even_if_no_point_was_compared() {
+    let mut rig = Rig::new();
+    rig.follow();
+    rig.step(&[]);
+    rig.write(1, 3);
+    rig.write(2, 4);
+    rig.b.volumes.iter_mut().for_each(|it| it.follower = false);
+    rig.step(&[]);
+    assert_eq!(rig.permitted(Site::B, Source::Volume(11)), [1, 3]);
+    assert_eq!(rig.permitted(Site::B, Source::Volume(12)), [2, 4]);
 }
 
 #[test]

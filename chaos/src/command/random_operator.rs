@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_chaos::live::random_operator::{self, FAULTS, Options, SPAN};
 use cairn_chaos::live::report::FailureKind;
-use cairn_client::planted::VARIABLE;
+use cairn_client::planted::{Planted, VARIABLE};
 use cairn_testkit::cluster::ClusterOptions;
 
 use super::live::{LiveArgs, cluster_options, listen, new_dir};
@@ -31,6 +31,7 @@ pub(crate) fn run(args: &LiveArgs) -> Result<(), ExitCode> {
         users: args.users,
         span: args.minutes.map_or(SPAN, |it| Duration::from_secs_f64(it * 60.0)),
         only: args.only.clone(),
+        ends_at_finding: args.planted.is_some_and(|bug| bug != Planted::Nothing),
         is_told: !place.quiet,
     });
     let has_failed = tally.worst().is_some_and(|kind| kind != FailureKind::Stopped);

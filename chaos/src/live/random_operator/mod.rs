@@ -53,11 +53,13 @@ pub struct Options {
     pub span: Duration,
     /// The names of the [`FAULTS`] to inject. If empty, all are injected.
     pub only: Vec<String>,
+    /// Whether the first finding ends the run, as in the search for a planted bug.
+    pub ends_at_finding: bool,
     /// Whether the timeline is printed to standard error.
     pub is_told: bool,
 }
 
-/// Runs the scenario. It goes on after a finding, and returns all of them.
+/// Runs the scenario. Unless the options say otherwise, it goes on after a finding, and returns all of them.
 pub fn run(options: &Options) -> Tally {
     let mut tally = Tally::default();
     match Sites::start(options) {

@@ -32,6 +32,7 @@ pub(super) struct Sites {
     begun: Instant,
     /// The time after which nothing is waited for.
     last_deadline: Duration,
+    ends_at_finding: bool,
     conditions: Mutex<Conditions>,
     timeline: Mutex<Timeline>,
     pub tally: Mutex<Tally>,
@@ -108,6 +109,7 @@ impl Sites {
             dir: options.dir.clone(),
             begun: Instant::now(),
             last_deadline: options.span + ENDING_BOUND,
+            ends_at_finding: options.ends_at_finding,
             conditions: Mutex::default(),
             timeline: Mutex::new(Timeline::new(&options.dir, options.is_told)),
             tally: Mutex::default(),
@@ -134,9 +136,14 @@ impl Sites {
         lock(&self.timeline).note(words);
     }
 
-    /// Records a finding. What goes wrong after a signal is caused by the shutdown, and is not recorded.
+    fn has_final_finding(&self) -> bool {
+        self.ends_at_finding && lock(&self.tally).worst().is_some()
+    }
+
+    /// Records a finding. What goes wrong after a signal or a final finding is caused by the shutdown, and is not
+    /// recorded.
     pub(super) fn report(&self, finding: Failure) {
-        if stop::judged(finding.clone()).kind != FailureKind::Stopped {
+        if !self.has_final_finding() && stop::judged(finding.clone()).kind != FailureKind::Stopped {
             self.note(format!("FINDING {finding}"));
             lock(&self.tally).add(finding);
         }
@@ -144,7 +151,7 @@ impl Sites {
 
     /// Returns whether `time` has passed, or the run must end.
     pub(super) fn is_past(&self, time: Duration) -> bool {
-        self.now() >= time.min(self.last_deadline) || stop::check().is_err()
+        self.now() >= time.min(self.last_deadline) || stop::check().is_err() || self.has_final_finding()
     }
 
     pub(super) fn is_overdue(&self, begun: Duration) -> bool {

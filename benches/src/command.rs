@@ -9,6 +9,7 @@ use cairn_benches::backups::{self, BackupsOptions};
 use cairn_benches::ceilings::{self, CeilingsOptions};
 use cairn_benches::compression::{self, CompressionOptions};
 use cairn_benches::counts::{self, CountsOptions};
+use cairn_benches::degraded::{self, DegradedOptions};
 use cairn_benches::limits::{self, LimitsOptions};
 use cairn_benches::link::{self, LinkOptions};
 use cairn_benches::matrix::{self, MatrixOptions};
@@ -69,6 +70,8 @@ enum Benches {
     Backups(BackupsOptions),
     /// The cost of a mirror in a second cluster. Example: cairn-benches mirror
     Mirror(MirrorOptions),
+    /// Snapshots, backups, restores and a mirror of idle volumes, with a node down. Example: cairn-benches degraded
+    Degraded(DegradedOptions),
     /// The cost of compression for guests. Example: cairn-benches compression
     Compression(CompressionOptions),
     /// Two volumes on two threads of an export, beside one. Example: cairn-benches threads
@@ -309,6 +312,7 @@ pub(crate) fn main() -> ExitCode {
         Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Backups(options) => backups::run(&options),
         Benches::Mirror(options) => mirror::run(&options),
+        Benches::Degraded(options) => degraded::run(&options),
         Benches::Compression(options) => compression::run(&options),
         Benches::Size(options) => size::run(&options),
         Benches::Snapshots(options) => snapshots::run(&options),

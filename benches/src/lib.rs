@@ -10,7 +10,8 @@
 //! - [`counts`] counts what real processes do for a request, and [`ratchet`] keeps such counts from rising.
 //! - [`ceilings`] measures the threads that limit the rate of one volume and of one device.
 //! - [`scale`] measures the cost of an idle cluster, and the cost per I/O as the cluster's workload grows.
-//! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests.
+//! - [`stall`] and [`rebuild`] measure how failures and their repair affect guests, and [`degraded`] how they affect
+//!   commands.
 //! - [`neighbours`] measures how volumes share one device, and [`quiet_guest`] how they share a real cluster.
 //! - [`store`] compares the store of one device with the raw device.
 //! - [`path`] measures all computation for an I/O, in one process and without real I/O.
@@ -30,6 +31,7 @@ pub mod ceph;
 pub mod compression;
 pub mod cost;
 pub mod counts;
+pub mod degraded;
 pub mod floor;
 pub mod guest;
 pub mod library;

@@ -5,7 +5,7 @@ use crate::live::random_operator::limits::VOLUMES_MAX;
 use crate::live::random_operator::protection::Guard;
 use crate::live::random_operator::step::{Effect, Step};
 use crate::live::random_operator::view::Role::{Follower, Primary, Recovered};
-use crate::live::random_operator::view::{Site, View, Volume};
+use crate::live::random_operator::view::{Member, Site, View, Volume};
 
 pub(super) const ENTRIES: &[Entry] = &[
     Entry("mirror create", 12, create),
@@ -78,21 +78,23 @@ fn add(draw: &mut Draw) -> Option<Sequence> {
     Some(vec![step.with([Effect::Asks(volume.id, Guard::Mirror)])])
 }
 
-fn removing(draw: &Draw, id: u64, name: &str) -> Sequence {
-    let step = draw.run(format!("mirror remove {} {name}", draw.user));
-    vec![step.with([Effect::Ends(id, Guard::Mirror)])]
+/// Removes a member by its present name. The mirror is listed less often than the volumes, and may have a former one.
+fn removing(draw: &Draw, member: &Member) -> Option<Sequence> {
+    let volume = draw.view.volume(member.volume_id).filter(|it| it.is_live())?;
+    let step = draw.run(format!("mirror remove {} {}", draw.user, volume.name));
+    Some(vec![step.with([Effect::Ends(volume.id, Guard::Mirror)])])
 }
 
 fn remove(draw: &mut Draw) -> Option<Sequence> {
     let member = draw
         .pick(draw.view.members())
         .filter(|_| draw.view.role() == Some(Primary))?;
-    Some(removing(draw, member.volume_id, &member.name))
+    removing(draw, member)
 }
 
 fn remove_retired(draw: &mut Draw) -> Option<Sequence> {
     let member = draw.pick(draw.view.mirror.as_ref()?.volumes.iter().filter(|it| it.retired))?;
-    Some(removing(draw, member.volume_id, &member.name))
+    removing(draw, member)
 }
 
 fn drill(draw: &mut Draw) -> Option<Sequence> {

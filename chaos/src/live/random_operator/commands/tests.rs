@@ -63,6 +63,8 @@ fn site(rng: &mut Rng) -> View {
         ..Snapshot::default()
     };
     let member = |retired| Member {
+        volume_id: 3,
+        name: "former-name".into(),
         retired,
         ..Member::default()
     };
@@ -94,6 +96,7 @@ fn each_entry_draws_its_command_and_only_options_that_exist() {
             for step in draw(&mut chooser.draw(Site::A, [&a, &b], true)).unwrap_or_default() {
                 is_drawn |= step.command() == command;
                 let Action::Run(line) = &step.action else { continue };
+                assert!(!line.contains("former-name"), "`{line}` may mean another volume");
                 let options = line.split([' ', '=']).filter(|word| word.starts_with("--"));
                 for option in options {
                     let spellings = [format!("`{option}`"), format!("`{option} ")];

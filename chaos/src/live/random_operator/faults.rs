@@ -16,7 +16,8 @@ pub(super) const NODES_AND_METAS: [(u64, u64); 2] = [(3, 1), (4, 3)];
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Fault {
-    /// The host with this number is down at both sites: its node, and at b also its metadata server.
+    /// The host with this number is down at both sites: its node, and at b also its metadata server. At a, guests
+    /// crash with it.
     HostsDown(u64),
     /// A process is killed, and restarted when the fault ends.
     Kill(Site, String),

@@ -1,12 +1,15 @@
 //! Injects the planned faults, beside the users.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use cairn_testkit::process::{self, CommandLine};
 
 use super::faults::{Fault, NODES_AND_METAS, Planned};
-use super::limits::{COMMAND_BOUND, HOST_GRACE, RECOVERY_GRACE, REPLICAS, RESTART_GRACE, SETTLE_BOUND};
+use super::limits::{
+    COMMAND_BOUND, CRASHED_GUESTS, HOST_GRACE, RECOVERY_GRACE, REPLICAS, RESTART_GRACE, SETTLE_BOUND,
+    WORKER_CHECK_PAUSE,
+};
 use super::sites::{Sites, lock, setup};
 use super::view::{Site, Volume};
 use crate::live::report::{Failure, FailureKind};
@@ -39,14 +42,7 @@ fn inject(sites: &Sites, fault: &Fault, length: Duration, end: Duration) -> Resu
         sleep_until(sites, end.min(sites.now() + length));
     };
     match fault {
-        Fault::HostsDown(host) => {
-            await_replicas(sites)?;
-            let parts = [(Site::A, "node"), (Site::B, "node"), (Site::B, "meta")];
-            let parts = parts.map(|(site, role)| (site, format!("{role}-{host}")));
-            let lines = excused(sites, HOST_GRACE, || kill(sites, &parts))?;
-            last();
-            excused(sites, HOST_GRACE, || restart(sites, &parts, &lines));
-        }
+        Fault::HostsDown(host) => keep_hosts_down(sites, *host, length, end)?,
         Fault::Kill(site, part) => {
             if part.starts_with("node") {
                 await_replicas(sites)?;
@@ -70,6 +66,61 @@ fn inject(sites: &Sites, fault: &Fault, length: Duration, end: Duration) -> Resu
             last();
             sites.link.heal();
         }),
+    }
+    Ok(())
+}
+
+/// Takes a host down at each site. That of site a also has the export and some guests, which crash with it. They leave
+/// replicas that may differ, so repair workers must compare these while a node is missing.
+fn keep_hosts_down(sites: &Sites, host: u64, length: Duration, end: Duration) -> Result<(), Failure> {
+    let names = Vec::from_iter((1..=CRASHED_GUESTS).map(|number| format!("crashed-{number}")));
+    for name in &names {
+        sites.demand(Site::A, &format!("volume create {name} 1M"))?;
+    }
+    await_replicas(sites)?;
+    let guests = names
+        .iter()
+        .map(|name| sites.persist(|| sites.start_guest(Site::A, name)));
+    let guests = guests.collect::<Result<Vec<_>, _>>();
+    let guests = guests.map_err(|error| Failure::new(FailureKind::GuestError, error.to_string()))?;
+    let parts = [(Site::A, "node"), (Site::B, "node"), (Site::B, "meta")];
+    let parts = parts.map(|(site, role)| (site, format!("{role}-{host}")));
+    let lines = excused(sites, RESTART_GRACE, || {
+        let export = [(Site::A, "export".to_string())];
+        let lines = kill(sites, &[&parts[..], &export[..]].concat())?;
+        // The users go on, as if through the export of another host.
+        restart(sites, &export, &lines[parts.len()..]);
+        Ok::<_, Failure>(lines)
+    })?;
+    drop(guests);
+    sites.note(format!("fault HostsDown({host}) has begun"));
+    let end = end.min(sites.now() + length);
+    while !sites.is_past(end) {
+        if let Err(mut finding) = check_repair_workers(sites) {
+            finding.story.extend(sites.explanation());
+            sites.report(finding);
+            break;
+        }
+        sleep_until(sites, end.min(sites.now() + WORKER_CHECK_PAUSE));
+    }
+    sleep_until(sites, end);
+    excused(sites, HOST_GRACE, || restart(sites, &parts, &lines));
+    for name in &names {
+        sites.demand(Site::A, &format!("volume delete {name} --now --force --yes"))?;
+    }
+    Ok(())
+}
+
+/// Checks that no repair worker of site a keeps its slot for longer than a job may take. The site has no device on
+/// which it could rebuild a replica, so a worker has nothing to wait for.
+fn check_repair_workers(sites: &Sites) -> Result<(), Failure> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(setup)?;
+    for volume in sites.list::<Volume>(Site::A, "volume list", "volumes")? {
+        let worker = volume.attachment.filter(|it| it.repair_worker);
+        if worker.is_some_and(|it| now > Duration::from_millis(it.since_unix_ms) + COMMAND_BOUND) {
+            let message = format!("at a, a repair worker does not release {}", volume.name);
+            return Err(Failure::new(FailureKind::Stall, message));
+        }
     }
     Ok(())
 }

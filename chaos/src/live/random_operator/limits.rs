@@ -16,6 +16,8 @@ pub(super) const VOLUMES_MAX: usize = 7;
 pub(super) const SNAPSHOTS_MAX: usize = 6;
 /// The replicas with which a volume is served while a host is down.
 pub(super) const REPLICAS: u32 = 3;
+/// The guests that crash with a host. They are as many as the repair slots of the two remaining nodes.
+pub(super) const CRASHED_GUESTS: u32 = 4;
 
 /// How long a command or a request may take, not counting the time that a fault excuses.
 pub(super) const COMMAND_BOUND: Duration = Duration::from_secs(45);
@@ -35,6 +37,8 @@ pub(super) const ENDING_BOUND: Duration = Duration::from_secs(300);
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(180);
 /// The pause before a condition is checked again.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two checks of the repair workers.
+pub(super) const WORKER_CHECK_PAUSE: Duration = Duration::from_secs(4);
 /// The pause before a running command is checked again.
 pub(super) const EXIT_PAUSE: Duration = Duration::from_millis(10);
 

@@ -249,7 +249,7 @@ impl Sites {
 
     fn request(
         &self,
-        mut guest: Connection,
+        guest: &mut Connection,
         command: nbd::Command,
         bytes: Range<usize>,
         data: &[u8],
@@ -269,9 +269,21 @@ impl Sites {
 
     /// Reads all of a volume or a snapshot.
     pub(super) fn read(&self, site: Site, path: &str) -> Result<Vec<u8>, GuestError> {
-        let guest = self.connect(site, path)?;
+        let mut guest = self.connect(site, path)?;
         let size = guest.size as usize;
-        self.request(guest, nbd::Command::Read, 0..size, &[])
+        self.request(&mut guest, nbd::Command::Read, 0..size, &[])
+    }
+
+    /// Writes a block, and returns the connection, which keeps the volume attached.
+    pub(super) fn start_guest(&self, site: Site, name: &str) -> Result<Connection, GuestError> {
+        let mut guest = self.connect(site, name)?;
+        self.request(
+            &mut guest,
+            nbd::Command::Write { fua: false },
+            0..BLOCK_BYTES,
+            &bytes(0..1, 1),
+        )?;
+        Ok(guest)
     }
 
     /// Writes blocks, or discards them if `stamp` is 0.
@@ -281,7 +293,8 @@ impl Sites {
             _ => (nbd::Command::Write { fua: false }, bytes(blocks.clone(), stamp)),
         };
         let range = blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES;
-        self.request(self.connect(site, name)?, command, range, &data).map(drop)
+        self.request(&mut self.connect(site, name)?, command, range, &data)
+            .map(drop)
     }
 }
 

@@ -100,6 +100,7 @@ pub(super) struct Volume {
     pub profile: Option<String>,
     pub mirror: Option<String>,
     pub follower: bool,
+    pub attachment: Option<Attachment>,
     pub trashed_unix_ms: Option<u64>,
     pub retained: bool,
     pub locked_until_unix_ms: Option<u64>,
@@ -129,6 +130,12 @@ impl Volume {
     pub(super) fn wanted_replicas(&self) -> u32 {
         self.replica_change.as_ref().map_or(self.replicas, |it| it.replicas)
     }
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct Attachment {
+    pub repair_worker: bool,
+    pub since_unix_ms: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -245,8 +245,7 @@ pub const BACKUP_ORIGINS_MAX: usize = 1024;
 pub const TENANT_BACKUP_ORIGINS_MAX: usize = BACKUP_ORIGINS_MAX / 4;
 /// Time in milliseconds without progress after which the filling of a volume from its backup is a problem.
 pub const FILL_STALL_MS: u64 = 600_000;
-/// Time without a report after which a mover (a backup worker process) loses the leases on its backup jobs, which are
-/// then reassigned to other movers.
+/// Time without a report after which the jobs of a mover, and its tasks for mirrors, are reassigned to other movers.
 pub const MOVER_LEASE_MS: u64 = 30_000;
 /// Time without a report after which a mover (a backup worker process) is passed over for new jobs, and its pending
 /// requests to list backups go to other movers.
@@ -294,8 +293,6 @@ pub const MIRROR_RETRY_MS: (u64, u64) = (1000, 15_000);
 pub const MIRROR_ROUND_PAUSE_MS: u64 = 10_000;
 /// Number of consecutive failures from which a mirror is reported as failing.
 pub const MIRROR_FAILURES_REPORTED: u32 = 3;
-/// Time without a report after which a mover's tasks for mirrors are reassigned.
-pub const MIRROR_LEASE_MS: u64 = 15_000;
 /// Time after which a round yields its slot to a mirror that is waiting.
 pub const MIRROR_SLICE_MS: u64 = 120_000;
 /// Number of points and offers that a peer may request in a burst, for each mirror.

@@ -37,13 +37,8 @@ pub fn list(cluster: &ClusterView<'_>, access: &Access, after: String) -> Result
     let later = cluster.state.mirrors().range((Excluded(after), Unbounded)).fuse();
     let mut visible = later.filter(|(_, it)| access.permits(Rpc::ListMirrors, &it.tenant, false));
     let mut peers = BTreeMap::<&String, BTreeSet<String>>::new();
-    for mover in cluster
-        .leader
-        .mirrors()
-        .movers
-        .values()
-        .filter(|_| access.tenants.is_empty())
-    {
+    let movers = cluster.leader.backups().movers.all();
+    for mover in movers.filter(|_| access.tenants.is_empty()) {
         for peer in &mover.peers {
             peers.entry(peer).or_default().insert(mover.host.clone());
         }
@@ -131,7 +126,7 @@ fn to_mirror(cluster: &ClusterView<'_>, mirror: &Mirror) -> admin::Mirror {
         lag_ms: mirror.lag_ms(now_ms),
         round: round.map(|it| it.progress.clone()),
         mover: round
-            .and_then(|it| monitor.movers.get(&it.mover))
+            .and_then(|it| cluster.leader.backups().movers.get(&it.mover))
             .map(|it| it.host.clone()),
         last_round_bytes: status.and_then(|it| it.last_round_bytes),
         failures: failure.as_ref().map_or(0, |(_, count)| count.unwrap_or(1)),

@@ -1,5 +1,5 @@
-//! The mover's main loop. It reports job progress to the metadata leader, starts newly assigned jobs, and stops jobs
-//! that are no longer assigned to this mover.
+//! The mover's main loop. It reports progress to the metadata leader, starts the newly assigned jobs and tasks of
+//! mirrors, and stops those that are no longer assigned to this mover.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,6 +18,7 @@ use crate::job::{Job, SharedRetention};
 use crate::job_error::JobError;
 use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND, QUERIES_MAX, QUERY_BOUND};
 use crate::meter::ProgressMeter;
+use crate::mirror::{MirrorTasks, Peers};
 use crate::origins::OriginServer;
 use crate::retry::Retries;
 use crate::stores::lock;
@@ -27,29 +28,22 @@ impl Mover {
     /// Runs jobs and mirrors until `stop` completes, then stops them so that other workers can take them over.
     /// Requires a multi-threaded tokio runtime.
     pub async fn run(self, stop: impl Future<Output = ()>) {
-        let (stopping, stopped) = oneshot::channel::<Infallible>();
-        let mirrors = crate::mirror::run(self.clone(), async { drop(stopped.await) });
-        let jobs = self.run_jobs(async {
-            stop.await;
-            drop(stopping);
-        });
-        tokio::join!(jobs, mirrors);
-    }
-
-    async fn run_jobs(self, stop: impl Future<Output = ()>) {
-        let meta = self.meta.clone();
+        let peers = Peers::default();
         let mut work = JobScheduler {
             origins: OriginServer::start(&self),
-            mover: self,
+            tasks: MirrorTasks::new(self.clone(), &peers),
+            mover: self.clone(),
             id: u64::from_le_bytes(*cairn_trust::random()),
             jobs: BTreeMap::new(),
             queries: BTreeMap::new(),
         };
         tokio::select! {
             never = work.poll_jobs() => match never {},
-            never = meta.watch() => match never {},
+            never = peers.serve(&self) => match never {},
+            never = self.meta.watch() => match never {},
             () = stop => {}
         }
+        drop(peers);
         work.shut_down().await;
     }
 
@@ -84,6 +78,7 @@ struct JobScheduler {
     jobs: BTreeMap<u64, RunningJob>,
     queries: BTreeMap<u64, RunningQuery>,
     origins: Option<OriginServer>,
+    tasks: MirrorTasks,
 }
 
 struct RunningQuery {
@@ -108,7 +103,12 @@ impl JobScheduler {
         loop {
             let request = self.build_report();
             let pause = sleep(CALL_INTERVAL_MIN);
-            match self.mover.meta.poll_jobs(request).await {
+            let response = tokio::select! {
+                response = self.mover.meta.poll_jobs(request) => response,
+                // A command may be waiting for this change, so it replaces the pending poll.
+                () = self.tasks.changed() => continue,
+            };
+            match response {
                 Ok(response) => {
                     complaint = None;
                     if let Some(server) = &mut self.origins {
@@ -148,10 +148,12 @@ impl JobScheduler {
             origins: self.origins.as_ref().map(OriginServer::errors).unwrap_or_default(),
             instance_id: cairn_api::instance::of_machine(),
             version: cairn_api::version().to_string(),
+            ..self.tasks.report()
         }
     }
 
     fn apply(&mut self, response: internal::PollJobsResponse) {
+        self.tasks.apply(response.tasks);
         for (id, job) in &mut self.jobs {
             job.cancel.take_if(|_| response.jobs.iter().all(|it| it.id != *id));
         }

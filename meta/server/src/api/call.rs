@@ -70,8 +70,7 @@ const CHECKABLE: &[Rpc] = &[
 /// RPCs with which a process joins the cluster or starts to use a volume. For these, the leader checks that the
 /// caller's binary supports the cluster's feature level (the version of its data and wire formats). The admin API
 /// accepts all versions.
-const ENTRANCES: [Rpc; 8] = [
-    Rpc::PollMirrors,
+const ENTRANCES: [Rpc; 7] = [
     Rpc::AddMember,
     Rpc::RegisterNode,
     Rpc::ReportExport,

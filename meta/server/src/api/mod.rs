@@ -82,7 +82,6 @@ fn services() -> Vec<(ServiceMethods, Rpc, usize)> {
     services.extend([
         (internal::nodes::service(), Rpc::RegisterNode, REQUEST_BYTES_MAX),
         (internal::movers::service(), Rpc::PollJobs, PAGE_BYTES_MAX),
-        (internal::mirrors::service(), Rpc::PollMirrors, PAGE_BYTES_MAX),
         (internal::members::service(), Rpc::AddMember, MEMBER_BYTES_MAX),
     ]);
     services

@@ -4,7 +4,7 @@ use cairn_api::admin::MirrorRole;
 
 use super::{Case, Cured};
 use crate::leader::testing::Rig;
-use crate::limits::{MIRROR_EVERY_DEFAULT_MS, MIRROR_LEASE_MS};
+use crate::limits::{MIRROR_EVERY_DEFAULT_MS, MOVER_LEASE_MS};
 use crate::state::mirrors::ReleasePoints;
 use crate::state::mirrors::tests::NAME;
 
@@ -32,7 +32,7 @@ pub(super) fn mirror_is_reported_failing_while_no_mover_serves_its_peer_cluster(
     let mut rig = Rig::with_primary();
     find_peer(&mut rig, MirrorRole::Follower);
     case.given(rig)
-        .caused_by(NAME, |rig| rig.pass(MIRROR_LEASE_MS / 1000 + 1))
+        .caused_by(NAME, |rig| rig.pass(MOVER_LEASE_MS / 1000 + 1))
         .mentions("no mover has the peer")
         .cured_by(|rig| drop(rig.poll_mirrors(1, None)))
 }

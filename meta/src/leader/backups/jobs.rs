@@ -5,7 +5,7 @@ use cairn_api::admin::{self, JobFailure, RestoreOptions};
 use cairn_api::internal::CatalogQuery;
 use cairn_api::internal::finish_job_request::Kept;
 use cairn_api::internal::*;
-use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, STORES_MAX};
+use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, MIRROR_NAME_BYTES_MAX, PEERS_MAX, STORES_MAX};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
@@ -26,10 +26,11 @@ use crate::state::backups::{
 use crate::state::command::Command;
 use crate::state::history::RequestId;
 use crate::state::identity::IdentitySource;
-use crate::state::{Refusal, State, backups};
+use crate::state::{Refusal, State, backups, is_name};
 
 impl Leader {
-    /// Records the stores and running jobs of a mover whose program has the feature `level`, which renews its leases.
+    /// Records the stores, peers, jobs and tasks of a mover whose program has the feature `level`, which renews its
+    /// lease.
     ///
     /// # Errors
     /// This server is not the leader, the report is malformed, or the cluster has too many movers.
@@ -47,19 +48,30 @@ impl Leader {
             )));
         }
         request.stores.iter().try_for_each(|name| check_store_name(name))?;
-        request.jobs.values_mut().for_each(|it| {
-            it.phase = single_line(&it.phase, TEXT_BYTES_MAX);
-            it.retry_reason = it
-                .retry_reason
-                .as_ref()
-                .map(|reason| single_line(reason, JOB_TEXT_BYTES_MAX));
-        });
+        if request.peers.len() > PEERS_MAX || !request.peers.iter().all(|it| is_name(it, MIRROR_NAME_BYTES_MAX)) {
+            return Err(invalid(format!(
+                "the mover reported more than {PEERS_MAX} peers, or one with an invalid name"
+            )));
+        }
+        request
+            .jobs
+            .values_mut()
+            .chain(request.tasks.values_mut())
+            .for_each(|it| {
+                it.phase = single_line(&it.phase, TEXT_BYTES_MAX);
+                it.retry_reason = it
+                    .retry_reason
+                    .as_ref()
+                    .map(|reason| single_line(reason, JOB_TEXT_BYTES_MAX));
+            });
         let id = (access.name.clone(), request.mover);
+        self.record_mirror_tasks(cx, &id, request.tasks, request.ended_tasks);
         let report = Mover {
             host: single_line(&request.host, TEXT_BYTES_MAX),
             version: single_line(&request.version, TEXT_BYTES_MAX),
             level,
             stores: request.stores.into_iter().collect(),
+            peers: request.peers.into_iter().collect(),
             jobs: request.jobs,
             restore_address: single_line(&request.restore_address, TEXT_BYTES_MAX),
             origin_errors: origins::errors_of(cx.state, &request.origins),
@@ -72,7 +84,7 @@ impl Leader {
         self.term.backups.movers.record_report(cx.state, &id, report)
     }
 
-    /// Leases queued jobs and queries to the mover `id`, and returns all that it should be working on.
+    /// Leases queued jobs, queries and due tasks to the mover `id`, and returns all that it should be working on.
     ///
     /// # Errors
     /// This server is not the leader, or has no report of that mover.
@@ -102,6 +114,7 @@ impl Leader {
             origins: origins::served_by(cx.state, self.term.backups.movers.get(id)),
             jobs: jobs.into_iter().map(|id| to_job(cx.state, id, now_ms)).collect(),
             queries: self.term.backups.queries.assign(id, &stores, cx.now),
+            tasks: self.assign_mirror_tasks(cx, id),
         })
     }
 

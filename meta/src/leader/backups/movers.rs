@@ -1,5 +1,6 @@
-//! Tracks the running movers (the processes that copy data to and from backup stores) and leases backup jobs to them. A
-//! lease only avoids duplicate work: the store stays consistent even if two movers run the same job (rule BK2).
+//! Tracks the running movers (the processes that copy data to and from backup stores and other clusters) and leases
+//! backup jobs to them. A lease only avoids duplicate work: the store stays consistent even if two movers run the same
+//! job (rule BK2). The tasks of mirrors last as long as their mover's entry here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +29,8 @@ pub(crate) struct Mover {
     pub(crate) version: String,
     pub(crate) level: Level,
     pub(crate) stores: BTreeSet<String>,
+    /// The names of the clusters that the mover is paired with.
+    pub(crate) peers: BTreeSet<String>,
     pub(crate) jobs: BTreeMap<u64, JobProgress>,
     /// Address at which the mover serves backups to volumes that are being filled; empty if it does not.
     pub(crate) restore_address: String,
@@ -37,6 +40,10 @@ pub(crate) struct Mover {
 }
 
 impl Mover {
+    fn is_attentive(&self, now: Time) -> bool {
+        now.saturating_since(self.last_seen) < Duration::from_millis(MOVER_ATTENTIVE_MS)
+    }
+
     fn slots<'a>(&self, state: &'a State) -> Slots<'a> {
         let jobs = self.jobs.keys().filter_map(|id| state.backups.open.get(id));
         Slots {
@@ -137,6 +144,17 @@ impl Movers {
         self.all().any(|mover| mover.stores.contains(store))
     }
 
+    pub(crate) fn serves_peer(&self, peer: &str) -> bool {
+        self.all().any(|mover| mover.peers.contains(peer))
+    }
+
+    /// Returns whether a responsive mover other than `id` has `peer`.
+    pub(crate) fn has_alternative(&self, id: &MoverId, peer: &str, now: Time) -> bool {
+        self.all
+            .iter()
+            .any(|(other, it)| other != id && it.peers.contains(peer) && it.is_attentive(now))
+    }
+
     /// Iterates over the movers from which clients can read the backups in `store`.
     pub(crate) fn listening_for<'a>(&'a self, store: &'a str) -> impl Iterator<Item = (&'a MoverId, &'a Mover)> {
         self.all
@@ -171,7 +189,7 @@ impl Movers {
         if self.all.len() >= MOVERS_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
-                format!("a cluster supports at most {MOVERS_MAX} backup movers: stop some of them"),
+                format!("a cluster supports at most {MOVERS_MAX} movers: stop some of them"),
             ));
         }
         let is_able = |job: &u64| {
@@ -228,9 +246,7 @@ impl Movers {
             !leased.contains(id) && mover.stores.contains(&job.spec.store) && slots.admits(Share::of(job))
         }));
         queued.sort_by_cached_key(|(_, job)| priority(state, job));
-        let attentive = self
-            .all()
-            .filter(|it| now.saturating_since(it.last_seen) < Duration::from_millis(MOVER_ATTENTIVE_MS));
+        let attentive = self.all().filter(|it| it.is_attentive(now));
         let others = Vec::from_iter(attentive.map(|it| (&it.stores, it.slots(state))));
         queued.retain(|(_, job)| is_ready(job));
         loop {

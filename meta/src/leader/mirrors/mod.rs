@@ -10,7 +10,7 @@ mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_api::admin::{JobFailure, JobProgress};
@@ -19,11 +19,9 @@ use cairn_api::{Code, admin};
 use cairn_proto::time::Time;
 
 pub use self::requests::MirrorPlan;
-use crate::leader::backups::movers::MoverId;
+use crate::leader::backups::movers::{MoverId, Movers};
 use crate::leader::{Context, Leader};
-use crate::limits::{
-    JOB_REQUEST_TTL_MS, MIRROR_LEASE_MS, MIRROR_SPACE_CHECKS_MAX, NEARLY_FULL_PERCENT, RETENTION_COMMANDS_MAX,
-};
+use crate::limits::{JOB_REQUEST_TTL_MS, MIRROR_SPACE_CHECKS_MAX, NEARLY_FULL_PERCENT, RETENTION_COMMANDS_MAX};
 use crate::state::collections::map::Map;
 use crate::state::command::{AdoptInterval, Command};
 use crate::state::history::{OmittedVolumes, RequestId};
@@ -36,21 +34,12 @@ pub(crate) struct MirrorMonitor {
     /// The mirrors as of the last [`refresh`](Self::refresh). `statuses` has the same keys.
     seen: Map<String, Mirror>,
     statuses: BTreeMap<String, MirrorStatus>,
-    pub(crate) movers: BTreeMap<MoverId, PairedMover>,
     /// The assigned tasks, by id. Removing one cancels it, and makes its result count for nothing.
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
     probes: BTreeMap<RequestId, RequestedProbe>,
     /// Name of the mirror at which the next check for free space starts.
     space_cursor: String,
-}
-
-/// A mover that has peers.
-#[derive(Debug)]
-pub(crate) struct PairedMover {
-    pub(crate) host: String,
-    pub(crate) peers: BTreeSet<String>,
-    last_seen: Time,
 }
 
 #[derive(Debug)]
@@ -186,12 +175,8 @@ impl MirrorMonitor {
             .filter(|_| mirror.role == MirrorRole::Follower)
     }
 
-    pub(crate) fn serves_peer(&self, peer: &str) -> bool {
-        self.movers.values().any(|it| it.peers.contains(peer))
-    }
-
     /// Takes note of the changes of mirrors, and drops the tasks of silent movers and of abandoned requests.
-    fn refresh(&mut self, state: &State, now: Time) {
+    fn refresh(&mut self, state: &State, movers: &Movers, now: Time) {
         let seen = std::mem::replace(&mut self.seen, state.mirrors().clone());
         for (name, old, new) in state.mirrors().changes_since(&seen) {
             match (old.zip(new), self.statuses.remove(name)) {
@@ -222,9 +207,8 @@ impl MirrorMonitor {
             }
             is_wanted
         });
-        self.movers.retain(|_, it| now < it.last_seen + ms(MIRROR_LEASE_MS));
         self.tasks.retain(|_, task| {
-            self.movers
+            movers
                 .get(&task.mover)
                 .is_some_and(|it| it.peers.contains(&task.spec.peer))
         });
@@ -232,12 +216,18 @@ impl MirrorMonitor {
 }
 
 impl Leader {
+    fn refresh_mirrors(&mut self, cx: &Context<'_>) {
+        let movers = &mut self.term.backups.movers;
+        movers.expire(cx.state, cx.now);
+        self.term.mirrors.refresh(cx.state, movers, cx.now);
+    }
+
     /// Publishes the gauges of mirrors, and returns the commands that are due. Visits each mirror, but the members of
     /// only a few.
     pub(super) fn plan_mirrors(&mut self, cx: &Context<'_>) -> Vec<Command> {
         let now_ms = self.view(cx).clocks().stamp_ms();
+        self.refresh_mirrors(cx);
         let monitor = &mut self.term.mirrors;
-        monitor.refresh(cx.state, cx.now);
         let mut commands = Vec::new();
         for (mirror, status) in cx.state.mirrors().values().zip(monitor.statuses.values_mut()) {
             status.publish_gauges(mirror, now_ms);

@@ -1,20 +1,20 @@
 //! Records the movers' reports about their rounds and probes.
 
+use std::collections::BTreeMap;
+
 use cairn_api::admin::{JobFailure, JobProgress};
-use cairn_api::internal::{MirrorTaskResult, PollMirrorsRequest};
-use cairn_api::limits::{JOB_TEXT_BYTES_MAX, MIRROR_NAME_BYTES_MAX, PEERS_MAX};
+use cairn_api::internal::MirrorTaskResult;
+use cairn_api::limits::JOB_TEXT_BYTES_MAX;
 use cairn_api::{Code, admin};
 use cairn_proto::time::Time;
 
-use super::{Attempts, MirrorMonitor, MirrorStatus, PairedMover, Task, ms};
-use crate::convert::{invalid, single_line};
+use super::{Attempts, MirrorMonitor, MirrorStatus, Task, ms};
+use crate::convert::single_line;
+use crate::leader::backups::movers::MoverId;
 use crate::leader::{Context, Leader};
-use crate::limits::{
-    MIRROR_PROBE_MS, MIRROR_REPROBE_MS, MIRROR_RETRY_MS, MIRROR_ROUND_PAUSE_MS, MOVERS_MAX, TEXT_BYTES_MAX,
-};
-use crate::state::access::Access;
+use crate::limits::{MIRROR_PROBE_MS, MIRROR_REPROBE_MS, MIRROR_RETRY_MS, MIRROR_ROUND_PAUSE_MS};
 use crate::state::mirrors::{Mirror, MirrorRole};
-use crate::state::{Refusal, State, is_name};
+use crate::state::{Refusal, State};
 
 impl Mirror {
     /// Checks that the peer's mirror with `id` is the other side of this one.
@@ -131,61 +131,27 @@ impl MirrorMonitor {
 }
 
 impl Leader {
-    /// Records a mover's peers, and the progress and results of its tasks. Reports may arrive in any order.
-    ///
-    /// # Errors
-    /// This server is not the leader, or the report exceeds a limit.
-    pub fn handle_mirror_report(
+    /// Records the progress and the results of the tasks of `mover`. Reports may arrive in any order.
+    pub(in crate::leader) fn record_mirror_tasks(
         &mut self,
         cx: &Context<'_>,
-        access: &Access,
-        request: PollMirrorsRequest,
-    ) -> Result<(), Refusal> {
-        cx.check_leader()?;
-        if request.peers.len() > PEERS_MAX || !request.peers.iter().all(|it| is_name(it, MIRROR_NAME_BYTES_MAX)) {
-            return Err(invalid(format!(
-                "the mover reported more than {PEERS_MAX} peers, or one with an invalid name"
-            )));
-        }
-        let id = (access.name.clone(), request.mover);
+        mover: &MoverId,
+        running: BTreeMap<u64, JobProgress>,
+        ended: BTreeMap<u64, MirrorTaskResult>,
+    ) {
+        self.refresh_mirrors(cx);
         let monitor = &mut self.term.mirrors;
-        monitor.refresh(cx.state, cx.now);
-        if monitor.movers.remove(&id).is_none() && monitor.movers.len() >= MOVERS_MAX {
-            return Err(Refusal::new(
-                Code::TooMany,
-                format!("a cluster supports at most {MOVERS_MAX} movers: stop some"),
-            ));
-        }
-        for (task, progress) in request.running {
-            if let Some(task) = monitor.tasks.get_mut(&task).filter(|it| it.mover == id) {
-                task.progress = JobProgress {
-                    phase: single_line(&progress.phase, TEXT_BYTES_MAX),
-                    retry_reason: progress
-                        .retry_reason
-                        .as_ref()
-                        .map(|it| single_line(it, JOB_TEXT_BYTES_MAX)),
-                    ..progress
-                };
+        for (task, progress) in running {
+            if let Some(task) = monitor.tasks.get_mut(&task).filter(|it| it.mover == *mover) {
+                task.progress = progress;
             }
         }
-        for (task, result) in request.ended {
-            if monitor.tasks.get(&task).is_some_and(|it| it.mover == id)
+        for (task, result) in ended {
+            if monitor.tasks.get(&task).is_some_and(|it| it.mover == *mover)
                 && let Some(task) = monitor.tasks.remove(&task)
             {
                 monitor.record_result(cx.state, task, result, cx.now);
             }
         }
-        if !request.leaving {
-            let host = single_line(&request.host, TEXT_BYTES_MAX);
-            monitor.movers.insert(
-                id,
-                PairedMover {
-                    host,
-                    peers: request.peers.into_iter().collect(),
-                    last_seen: cx.now,
-                },
-            );
-        }
-        Ok(())
     }
 }

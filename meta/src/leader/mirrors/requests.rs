@@ -100,7 +100,7 @@ impl ClusterView<'_> {
 
     /// Fails with `no-mover` if it is known that no running mover has `peer`.
     pub(crate) fn check_peer_served(&self, peer: &str) -> Result<(), Refusal> {
-        if !self.knows_movers() || self.leader.term.mirrors.serves_peer(peer) {
+        if !self.knows_movers() || self.leader.term.backups.movers.serves_peer(peer) {
             return Ok(());
         }
         let message = format!(
@@ -167,7 +167,7 @@ impl Leader {
         let Some(mirror) = cx.state.mirrors().get(name) else {
             return Ok(plan);
         };
-        self.term.mirrors.refresh(cx.state, cx.now);
+        self.refresh_mirrors(cx);
         let status = self.term.mirrors.status_mut(name);
         match (&plan, command) {
             (MirrorPlan::Propose, Command::Mirror(MirrorCommand::MakeOffer(_))) if !status.take_allowance(cx.now) => {
@@ -214,7 +214,7 @@ impl Leader {
 
     /// Takes note that a caller's command has changed a mirror, so that its response shows no obsolete failure.
     pub fn handle_mirror_changed(&mut self, cx: &Context<'_>) {
-        self.term.mirrors.refresh(cx.state, cx.now);
+        self.refresh_mirrors(cx);
     }
 
     /// Takes a point of the primary `name` with the id `random`, and returns the id once the devices have confirmed it.
@@ -229,7 +229,7 @@ impl Leader {
             return Ok(random.max(1));
         }
         let busy = |what: &str| Refusal::new(Code::Busy, format!("the point is waiting for {what}: try again"));
-        self.term.mirrors.refresh(cx.state, cx.now);
+        self.refresh_mirrors(cx);
         // A new leader that does not know the devices yet tries all members.
         let unresponsive = self.recently_unresponsive(cx.state, cx.now).unwrap_or_default();
         let status = self.term.mirrors.status_mut(name);
@@ -295,7 +295,7 @@ impl Leader {
                 "the name of the peer or the mirror is invalid: see `cairn mirror list`",
             ));
         }
-        self.term.mirrors.refresh(cx.state, cx.now);
+        self.refresh_mirrors(cx);
         self.view(cx).check_peer_served(peer)?;
         let probes = &mut self.term.mirrors.probes;
         if probes.len() >= MIRROR_PROBES_REQUESTED_MAX && !probes.contains_key(&request) {

@@ -1,7 +1,7 @@
 //! Decides which rounds and probes are due, and assigns them to the slots that each mover has for each peer.
 
 use cairn_api::admin;
-use cairn_api::internal::{MirrorTask, PollMirrorsResponse};
+use cairn_api::internal::MirrorTask;
 use cairn_api::limits::{PROBES_PER_PEER_MAX, ROUNDS_PER_PEER_MAX};
 use cairn_proto::time::Time;
 
@@ -9,8 +9,8 @@ use super::{Attempts, MirrorMonitor, MirrorStatus, Task, ms};
 use crate::leader::backups::movers::MoverId;
 use crate::leader::{Context, Leader};
 use crate::limits::{MIRROR_SLICE_MS, MOVER_ATTENTIVE_MS};
+use crate::state::State;
 use crate::state::mirrors::{Mirror, MirrorRole};
-use crate::state::{Refusal, State};
 
 /// The slots of one mover for one peer, at the time of an assignment.
 struct Lane<'a> {
@@ -136,25 +136,17 @@ impl MirrorMonitor {
 
 impl Leader {
     /// Assigns the due rounds and probes to the free slots of `mover`, and returns all its tasks.
-    ///
-    /// # Errors
-    /// This server is not the leader.
-    pub fn assign_mirror_tasks(&mut self, cx: &Context<'_>, mover: &MoverId) -> Result<PollMirrorsResponse, Refusal> {
-        cx.check_leader()?;
+    pub(in crate::leader) fn assign_mirror_tasks(&mut self, cx: &Context<'_>, mover: &MoverId) -> Vec<MirrorTask> {
         let now_ms = self.view(cx).clocks().stamp_ms();
+        self.refresh_mirrors(cx);
+        let movers = &self.term.backups.movers;
         let monitor = &mut self.term.mirrors;
-        monitor.refresh(cx.state, cx.now);
-        for peer in &monitor.movers.get(mover).map(|it| it.peers.clone()).unwrap_or_default() {
-            let mut others = monitor
-                .movers
-                .iter()
-                .filter(|(id, it)| *id != mover && it.peers.contains(peer));
-            let has_alternative = others.any(|(_, it)| cx.now < it.last_seen + ms(MOVER_ATTENTIVE_MS));
+        for peer in movers.get(mover).into_iter().flat_map(|it| &it.peers) {
             let lane = Lane {
                 state: cx.state,
                 mover,
                 peer,
-                has_alternative,
+                has_alternative: movers.has_alternative(mover, peer, cx.now),
                 now: cx.now,
                 now_ms,
             };
@@ -162,8 +154,6 @@ impl Leader {
             monitor.assign_rounds(&lane);
         }
         let own = monitor.tasks.values().filter(|it| it.mover == *mover);
-        Ok(PollMirrorsResponse {
-            tasks: own.map(|it| it.spec.clone()).collect(),
-        })
+        own.map(|it| it.spec.clone()).collect()
     }
 }

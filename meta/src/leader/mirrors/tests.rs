@@ -1,12 +1,13 @@
 //! The assignment of rounds and probes.
 
-use cairn_api::internal::{MirrorTaskResult, PollMirrorsRequest};
+use cairn_api::internal::{MirrorTaskResult, PollJobsRequest};
 use cairn_api::limits::ROUNDS_PER_PEER_MAX;
+use cairn_proto::level::Level;
 
 use super::*;
 use crate::health::operator;
 use crate::leader::testing::Rig;
-use crate::limits::{MIRROR_BURST_MAX, MIRROR_PACE_MS, MIRROR_SLICE_MS, MIRROR_TICKET_MS};
+use crate::limits::{MIRROR_BURST_MAX, MIRROR_PACE_MS, MIRROR_SLICE_MS, MIRROR_TICKET_MS, MOVER_LEASE_MS};
 use crate::queries;
 use crate::state::history::tests::V;
 use crate::state::mirrors::tests::{NAME, PEER, create_follower, create_primary};
@@ -28,15 +29,17 @@ impl Rig {
 
     /// Sends a report of `mover` with the result of a task, and returns the mover's tasks.
     pub(crate) fn poll_mirrors(&mut self, mover: u64, ended: Option<(u64, MirrorTaskResult)>) -> Vec<MirrorTask> {
-        let request = PollMirrorsRequest {
+        let request = PollJobsRequest {
             mover,
             peers: vec![PEER.into()],
-            ended: ended.into_iter().collect(),
+            ended_tasks: ended.into_iter().collect(),
             ..Default::default()
         };
         self.call(|leader, cx| {
-            leader.handle_mirror_report(cx, &operator(), request).unwrap();
-            leader.assign_mirror_tasks(cx, &(String::new(), mover)).unwrap().tasks
+            leader
+                .handle_mover_report(cx, &operator(), Level::default(), request)
+                .unwrap();
+            leader.assign_jobs(cx, &(String::new(), mover)).unwrap().tasks
         })
     }
 
@@ -93,7 +96,7 @@ fn round_moves_to_another_mover_after_failure_or_timeout() {
     rig.pass(1);
     assert_eq!(rig.rounds_of(1), []);
     assert_eq!(rig.rounds_of(2).len(), 1);
-    rig.pass(MIRROR_LEASE_MS / 1000);
+    rig.pass(MOVER_LEASE_MS / 1000);
     assert_eq!(rig.rounds_of(1).len(), 1);
     assert_eq!(rig.rounds_of(2), []);
 }

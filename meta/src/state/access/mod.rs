@@ -162,7 +162,6 @@ table! {
     PromoteMirror:     All      No       No         No          No     No   No   No    "promote mirrors";
     DemoteMirror:      All      No       No         No          No     No   No   No    "demote mirrors";
     DeleteMirror:      All      No       No         No          No     No   No   No    "delete mirrors";
-    PollMirrors:       No       No       No         No          No     No   No   All   "run a mover";
     GetMirrorState:    No       No       No         No          No     No   No   All   "run a mover";
     StepMirror:        No       No       No         No          No     No   No   All   "run a mover";
     PollJobs:          No       No       No         No          No     No   No   All   "run a mover";

@@ -13,10 +13,12 @@ mod peers;
 mod site;
 mod tasks;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 pub use pairing::Pairing;
+pub(crate) use tasks::MirrorTasks;
 use tokio::sync::watch;
 
 use crate::Mover;
@@ -30,19 +32,25 @@ pub struct PeerSettings {
     pub listen: SocketAddr,
 }
 
-/// Runs and serves mirrors until `stop` completes.
-pub(crate) async fn run(mover: Mover, stop: impl Future<Output = ()>) {
-    let Some(settings) = &mover.peers else {
-        return;
-    };
-    let (sender, peers) = watch::channel(peers::PeerTable::new());
-    let mut tasks = tasks::TaskScheduler::new(mover.clone(), peers.clone());
-    tokio::select! {
-        never = peers::watch_directory(&settings.directory, &sender) => match never {},
-        never = listener::serve(&mover, settings.listen, peers) => match never {},
-        never = tasks.poll() => match never {},
-        () = stop => {}
+/// The clusters that a mover is paired with. Dropping it closes the connections to them.
+#[derive(Default)]
+pub(crate) struct Peers(watch::Sender<peers::PeerTable>);
+
+impl Peers {
+    /// Follows the pairing files, and serves the requests of the peers.
+    pub(crate) async fn serve(&self, mover: &Mover) -> Infallible {
+        let Some(settings) = &mover.peers else {
+            std::future::pending().await
+        };
+        tokio::select! {
+            never = peers::watch_directory(&settings.directory, &self.0) => match never {},
+            never = listener::serve(mover, settings.listen, self.0.subscribe()) => match never {},
+        }
     }
-    sender.borrow().values().for_each(|peer| peer.disconnect());
-    tasks.shut_down().await;
+}
+
+impl Drop for Peers {
+    fn drop(&mut self) {
+        self.0.borrow().values().for_each(|peer| peer.disconnect());
+    }
 }

@@ -1,31 +1,31 @@
-//! Polls the leader for rounds and probes, runs each on a thread, and reports its result. The leader retries.
+//! Runs each round and probe on a thread, and keeps its result for the next poll. The leader retries.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cairn_api::Code;
-use cairn_api::internal::{MirrorTask, MirrorTaskResult, PeerMirror, PollMirrorsRequest};
+use cairn_api::internal::{MirrorTask, MirrorTaskResult, PeerMirror, PollJobsRequest};
 use cairn_backup::Progress;
 use cairn_mirror::{Error, Result, Round};
 use futures_util::future::{self, select_all};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::Peers;
 use super::limits::PROBE_TIMEOUT;
 use super::link::PeerLink;
 use super::peers::{PeerEntry, PeerTable};
 use super::site::ClusterSite;
 use crate::Mover;
-use crate::limits::{CALL_INTERVAL_MIN, CALL_PAUSE, LEAVE_BOUND};
 use crate::meter::ProgressMeter;
 use crate::scheduler::spawn;
 
-pub(super) struct TaskScheduler {
+pub(crate) struct MirrorTasks {
     mover: Mover,
-    id: u64,
     peers: watch::Receiver<PeerTable>,
+    /// The names of the peers in the last report.
+    reported_peers: Vec<String>,
     running: BTreeMap<u64, RunningTask>,
     /// The results of the tasks that the leader still lists.
     ended: BTreeMap<u64, MirrorTaskResult>,
@@ -38,78 +38,44 @@ struct RunningTask {
     meter: ProgressMeter,
 }
 
-impl TaskScheduler {
-    pub(super) fn new(mover: Mover, peers: watch::Receiver<PeerTable>) -> TaskScheduler {
-        TaskScheduler {
+impl MirrorTasks {
+    pub(crate) fn new(mover: Mover, peers: &Peers) -> MirrorTasks {
+        MirrorTasks {
             mover,
-            id: u64::from_le_bytes(*cairn_trust::random()),
-            peers,
+            peers: peers.0.subscribe(),
+            reported_peers: Vec::new(),
             running: BTreeMap::new(),
             ended: BTreeMap::new(),
         }
     }
 
-    pub(super) async fn poll(&mut self) -> Infallible {
-        let meta = self.mover.meta.clone();
-        let mut logged = None;
-        loop {
-            if self.running.is_empty() && self.ended.is_empty() {
-                drop(self.peers.wait_for(|table| !table.is_empty()).await);
-            }
-            let request = self.build_report();
-            let mut pause = Box::pin(sleep(CALL_INTERVAL_MIN));
-            tokio::select! {
-                response = meta.poll_mirrors(request) => match response {
-                    Ok(response) => {
-                        logged = None;
-                        self.apply(response.tasks);
-                    }
-                    Err(error) => {
-                        if logged.replace(error.code) != Some(error.code) {
-                            tracing::warn!("can't fetch the tasks of mirrors from the metadata servers: {error}");
-                        }
-                        pause = Box::pin(sleep(CALL_PAUSE));
-                    }
-                },
-                // A command may be waiting for this result, so it replaces the pending poll.
-                () = self.collect_result() => continue,
-            }
-            pause.await;
-        }
-    }
-
-    /// Stops all tasks, and lets the leader reassign them without waiting for a timeout.
-    pub(super) async fn shut_down(mut self) {
-        self.running.clear();
-        let request = PollMirrorsRequest {
-            leaving: true,
-            ..self.build_report()
-        };
-        if !request.peers.is_empty() {
-            let _ = timeout(LEAVE_BOUND, self.mover.meta.poll_mirrors(request)).await;
-        }
-    }
-
-    fn build_report(&mut self) -> PollMirrorsRequest {
+    /// Returns the fields of a poll that concern mirrors.
+    pub(crate) fn report(&mut self) -> PollJobsRequest {
+        self.reported_peers = self.peers.borrow().keys().cloned().collect();
         let running = self.running.iter_mut();
-        PollMirrorsRequest {
-            mover: self.id,
-            host: self.mover.name.clone(),
-            peers: self.peers.borrow().keys().cloned().collect(),
-            running: running
+        PollJobsRequest {
+            peers: self.reported_peers.clone(),
+            tasks: running
                 .map(|(id, task)| (*id, task.meter.sample(task.progress.get())))
                 .collect(),
-            ended: self.ended.clone(),
-            leaving: false,
+            ended_tasks: self.ended.clone(),
+            ..Default::default()
         }
     }
 
-    /// Waits until a task ends, and moves it to `ended`.
-    async fn collect_result(&mut self) {
-        if self.running.is_empty() {
-            return future::pending().await;
-        }
-        let (received, index, _) = select_all(self.running.values_mut().map(|task| &mut task.result)).await;
+    /// Waits until the peers change or a task ends.
+    pub(crate) async fn changed(&mut self) {
+        let first_result = async {
+            if self.running.is_empty() {
+                future::pending::<()>().await;
+            }
+            let (received, index, _) = select_all(self.running.values_mut().map(|task| &mut task.result)).await;
+            (received, index)
+        };
+        let (received, index) = tokio::select! {
+            result = first_result => result,
+            Ok(_) = self.peers.wait_for(|table| table.keys().ne(&self.reported_peers)) => return,
+        };
         let (&id, task) = self.running.iter().nth(index).expect("each receiver belongs to a task");
         let crashed = |_| {
             Err(Error::new(
@@ -127,7 +93,8 @@ impl TaskScheduler {
         self.ended.insert(id, report);
     }
 
-    fn apply(&mut self, tasks: Vec<MirrorTask>) {
+    /// Starts the new ones of `tasks`, and stops all others.
+    pub(crate) fn apply(&mut self, tasks: Vec<MirrorTask>) {
         let is_assigned = |id: &u64| tasks.iter().any(|task| task.id == *id);
         self.running.retain(|id, _| is_assigned(id));
         self.ended.retain(|id, _| is_assigned(id));

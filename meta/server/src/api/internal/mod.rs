@@ -6,7 +6,7 @@ mod guests;
 pub(crate) mod hosts;
 pub(super) mod load;
 pub(super) mod members;
-pub(super) mod mirrors;
+mod mirrors;
 pub(super) mod movers;
 pub(super) mod nodes;
 pub(super) mod paths;

@@ -1,5 +1,5 @@
-//! The gRPC service `Movers`. Movers, the processes that copy data to and from backup stores, call it to fetch jobs and
-//! queries and to report results.
+//! The gRPC service `Movers`. Movers, the processes that copy data to and from backup stores and other clusters, call
+//! it to fetch their work and to report results.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use cairn_proto::ids::VolumeId;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::mirrors::{get_mirror_state, step_mirror};
 use super::store_usage::{get_series_state, report_store_usage};
 use crate::api::call::Call;
 
@@ -27,6 +28,8 @@ service! {
         ReportStoreUsage: unary(report_store_usage),
         GetSeriesState: unary(get_series_state),
         ListLastRuns: unary(list_last_runs),
+        GetMirrorState: unary(get_mirror_state),
+        StepMirror: unary(step_mirror),
     }
 }
 
@@ -63,7 +66,8 @@ async fn handle_poll_jobs(call: Call, request: PollJobsRequest) -> Result<PollJo
             .iter()
             .map(|it| &it.volume_id)
             .ne(request.origins.keys());
-        if has_news || has_other_origins || Instant::now() >= end {
+        let has_other_tasks = response.tasks.iter().map(|it| &it.id).ne(request.tasks.keys());
+        if has_news || has_other_origins || has_other_tasks || Instant::now() >= end {
             return Ok(response);
         }
     }

@@ -35,4 +35,4 @@ pub mod volume;
 
 pub use cairn_api::MetaClient;
 pub use cairn_trust::Credential;
-pub use driver::library::{ChangeBase, Changes, Client, Volume};
+pub use driver::library::{ChangeBase, Changes, Client, Volume, merge_changes};

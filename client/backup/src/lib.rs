@@ -14,6 +14,7 @@ mod image_cache;
 mod keyring;
 pub mod limits;
 mod lost;
+pub mod origin;
 mod owners;
 mod pins;
 mod progress;

@@ -13,7 +13,7 @@ use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
-pub use self::changes::{ChangeBase, Changes};
+pub use self::changes::{ChangeBase, Changes, merge_changes};
 use self::handle::{GuestIdentity, Handle, UsageGuard};
 use super::limits::{GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES};
 use super::mailbox::{Command, Waiter};

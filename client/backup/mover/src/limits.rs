@@ -91,8 +91,6 @@ pub(crate) const ORIGIN_ERROR_KEPT: Duration = Duration::from_secs(120);
 pub(crate) const ORIGIN_CONNECTIONS_MAX: usize = 2048;
 /// Maximum number of such connections from one IP address.
 pub(crate) const ORIGIN_CONNECTIONS_PER_HOST_MAX: usize = 128;
-/// Maximum number of requests in flight on one such connection.
-pub(crate) const ORIGIN_REQUESTS_MAX: u32 = 64;
 /// Maximum bytes of one request, apart from its frame header.
 pub(crate) const ORIGIN_REQUEST_BYTES_MAX: u32 = 1024;
 /// Timeout for sending one response on such a connection.

@@ -120,12 +120,12 @@ impl ChangeBase {
             0 => volume.block_status(offset, listed).await?,
             rest => other.written_above(offset, listed.min(rest), self.above).await?,
         };
-        Ok(union(own, others))
+        Ok(merge_changes(own, others))
     }
 }
 
 /// Merges two change lists: an extent is changed if either list says so. The result ends with the shorter list.
-fn union(one: Vec<StatusExtent>, other: Vec<StatusExtent>) -> Vec<StatusExtent> {
+pub fn merge_changes(one: Vec<StatusExtent>, other: Vec<StatusExtent>) -> Vec<StatusExtent> {
     let mut one = one.into_iter().peekable();
     let mut other = other.into_iter().peekable();
     let mut both: Vec<StatusExtent> = Vec::new();

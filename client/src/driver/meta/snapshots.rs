@@ -27,6 +27,22 @@ pub enum BaseRelation {
     Unusable,
 }
 
+impl BaseRelation {
+    /// Returns the relation of the disk that shows `view` of `table` to the snapshot or bookmark `since`.
+    pub fn of(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> BaseRelation {
+        let parted = since
+            .view
+            .and_then(|its| table.view(table.common_ancestor(view, Layer(its))?));
+        match parted {
+            Some(parted) if since.view == Some(parted.layer.0) => BaseRelation::Ancestor(Version::from_bits(since.cut)),
+            Some(parted) if !since.bookmark && parted.layer != table.head() => {
+                BaseRelation::OtherBranch(Layer(since.layer), parted.cut)
+            }
+            _ => BaseRelation::Unusable,
+        }
+    }
+}
+
 /// The snapshots and bookmarks (markers left by deleted snapshots) of a disk's volume, as possible bases for listing
 /// the disk's changed blocks.
 #[derive(Debug)]
@@ -173,25 +189,12 @@ pub(super) async fn bases(client: &MetaClient, disk: admin::SnapshotSelector) ->
         .snapshots
         .iter()
         .filter(|it| !it.hidden)
-        .map(|it| (it.name.clone(), base(&table, view, it)));
+        .map(|it| (it.name.clone(), BaseRelation::of(&table, view, it)));
     Ok(Bases {
         disk,
         volume: volume.name,
         by_name: by_name.collect(),
     })
-}
-
-fn base(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> BaseRelation {
-    let parted = since
-        .view
-        .and_then(|its| table.view(table.common_ancestor(view, Layer(its))?));
-    match parted {
-        Some(parted) if since.view == Some(parted.layer.0) => BaseRelation::Ancestor(Version::from_bits(since.cut)),
-        Some(parted) if !since.bookmark && parted.layer != table.head() => {
-            BaseRelation::OtherBranch(Layer(since.layer), parted.cut)
-        }
-        _ => BaseRelation::Unusable,
-    }
 }
 
 /// Reports the open snapshots to the metadata servers. Errors are only logged: another report follows, or the previous

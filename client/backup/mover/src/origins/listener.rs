@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_backup::origin;
 use cairn_proto::frame::FrameHeader;
-use cairn_proto::ids::ClientId;
 use cairn_proto::limits::FRAME_HEADER_BYTES;
-use cairn_proto::message::{Envelope, Hello, Message, PeerLimits, Purpose, features};
+use cairn_proto::message::{Envelope, Message};
 use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::tokio_rustls::server::TlsStream;
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::{OriginTable, request};
 use crate::limits::{
     ORIGIN_CONNECTIONS_MAX, ORIGIN_CONNECTIONS_PER_HOST_MAX, ORIGIN_IDLE_BOUND, ORIGIN_REQUEST_BYTES_MAX,
-    ORIGIN_REQUESTS_MAX, ORIGIN_SEND_BOUND,
+    ORIGIN_SEND_BOUND,
 };
 use crate::stores::lock;
 
@@ -77,22 +77,8 @@ async fn authenticate(socket: TcpStream, from: IpAddr, identity: Identity) -> io
     let Message::Hello(theirs) = first.message else {
         return Err(io::Error::other("the first message is not a hello"));
     };
-    // The mover accepts any device id, so that the route which a client has stays valid when the mover restarts.
-    let ours = Hello {
-        version_min: cairn_api::program_level().previous().version(),
-        version_max: cairn_api::program_level().version(),
-        purpose: Purpose::Snapshot,
-        features: features::NONE,
-        cluster: identity.cluster(),
-        client: ClientId([0; 16]),
-        limits: PeerLimits {
-            requests_in_flight: ORIGIN_REQUESTS_MAX,
-            ..PeerLimits::default()
-        },
-        capability: None,
-        ..theirs
-    };
-    send(&mut stream, &Envelope::new(first.correlation, Message::Hello(ours))).await?;
+    let ours = origin::hello(theirs, identity.cluster(), cairn_api::program_level());
+    send(&mut stream, &Envelope::new(first.correlation, ours)).await?;
     Ok(Connection { stream, peer, from })
 }
 
@@ -111,12 +97,12 @@ async fn serve(connection: Connection, identity: Identity, origins: OriginTable)
         }
     };
     requests
-        .try_for_each_concurrent(ORIGIN_REQUESTS_MAX as usize, serve_one)
+        .try_for_each_concurrent(origin::REQUESTS_MAX as usize, serve_one)
         .await
 }
 
 async fn respond(identity: &Identity, peer: &Peer, origins: &OriginTable, request: Envelope) -> io::Result<Envelope> {
-    let volume = request::authorize(
+    let volume = origin::authorize(
         &request.message,
         peer.fingerprint,
         &identity.roots(),

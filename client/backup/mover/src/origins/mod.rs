@@ -7,7 +7,7 @@
 //! 3. A guest's download never waits behind one that fills a volume.
 //! 4. An open backup is served without the metadata servers.
 //!
-//! Reading order: `listener` (connections), `request` (authorization and responses), `origin` (one backup), `cache`.
+//! Reading order: `listener` (connections), `request` (responses), `origin` (one backup), `cache`.
 
 mod cache;
 mod listener;

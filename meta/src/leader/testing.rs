@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_api::internal::{DeviceHeartbeat, Hardware, HeartbeatRequest};
+use cairn_api::internal::{DeviceHeartbeat, Hardware, HeartbeatRequest, HeartbeatResponse};
 use cairn_proto::ids::{CommitSeq, VolumeId};
 use cairn_proto::level::Level;
+use cairn_proto::tasks::Task;
 use cairn_proto::time::Time;
 use cairn_trust::Role;
 
@@ -34,6 +35,7 @@ pub(crate) const VERSION: &str = "1";
 const TICKS_PER_SECOND: u32 = 5;
 
 /// A simulated storage node. A test changes its fields to change what it reports.
+#[derive(Clone)]
 pub(crate) struct Node {
     pub(crate) caller: Caller,
     pub(crate) is_running: bool,
@@ -41,6 +43,8 @@ pub(crate) struct Node {
     pub(crate) version: String,
     /// The message that the node sends every second. Its devices are also those that the node registers.
     pub(crate) heartbeat: HeartbeatRequest,
+    /// The leader's response to the last heartbeat.
+    pub(crate) response: HeartbeatResponse,
     starts: u8,
 }
 
@@ -60,6 +64,8 @@ pub(crate) struct Rig {
     pub(crate) is_log_stalled: bool,
     /// Every command that the leader has proposed on its own.
     pub(crate) proposed: Vec<Command>,
+    /// The tasks that the leader has sent to holders, and that the test has not taken yet.
+    pub(crate) tasks: Vec<Task>,
     /// Number of healing rounds that the leader has run.
     pub(crate) healing_rounds: u64,
     in_flight: Vec<(ProposalId, Logged)>,
@@ -113,6 +119,7 @@ impl Rig {
             clock_skew_ms: BTreeMap::new(),
             is_log_stalled: false,
             proposed: Vec::new(),
+            tasks: Vec::new(),
             healing_rounds: 0,
             in_flight: Vec::new(),
             nodes: BTreeMap::new(),
@@ -131,6 +138,25 @@ impl Rig {
         rig.start_server();
         (1..=nodes).for_each(|number| rig.add_node(number));
         rig.pass(6);
+        rig
+    }
+
+    /// Returns a copy of the cluster, whose leader has just been elected.
+    pub(crate) fn fork(&self) -> Rig {
+        let mut rig = Rig {
+            fixture: Fixture(self.state().clone()),
+            leader: Leader::new(self.leader.config.clone()),
+            stopped_members: self.stopped_members.clone(),
+            member_restarts: self.member_restarts.clone(),
+            clock_skew_ms: self.clock_skew_ms.clone(),
+            proposed: Vec::new(),
+            tasks: Vec::new(),
+            in_flight: Vec::new(),
+            nodes: self.nodes.clone(),
+            status: self.status.clone(),
+            ..*self
+        };
+        rig.elect(OWN_ID);
         rig
     }
 
@@ -174,8 +200,23 @@ impl Rig {
 
     /// Prepares and applies a command of `caller`, which must succeed.
     pub(crate) fn apply_as(&mut self, caller: &Caller, command: impl Into<Command>) -> Outcome {
+        self.try_apply_as(caller, command).unwrap()
+    }
+
+    /// Prepares and applies a command of `caller`.
+    pub(crate) fn try_apply_as(&mut self, caller: &Caller, command: impl Into<Command>) -> Result<Outcome, Refusal> {
         let access = self.call_as(caller, |_, _, access| access.clone());
-        self.commit(Some(caller.clone()), &access, command.into()).unwrap()
+        self.commit(Some(caller.clone()), &access, command.into())
+    }
+
+    /// Applies a command of a holder without the leader's checks, which need the digests of real replicas.
+    pub(crate) fn apply_unprepared(&mut self, command: impl Into<Command>) -> Outcome {
+        let logged = Logged {
+            time_ms: self.unix_ms,
+            by: None,
+            command: command.into(),
+        };
+        self.fixture.0.apply(&logged).unwrap()
     }
 
     fn commit(&mut self, by: Option<Caller>, access: &Access, mut command: Command) -> Result<Outcome, Refusal> {
@@ -201,6 +242,7 @@ impl Rig {
                 devices: vec![disk(number)],
                 ..HeartbeatRequest::default()
             },
+            response: HeartbeatResponse::default(),
             starts: 0,
         };
         self.nodes.insert(number, node);
@@ -329,11 +371,23 @@ impl Rig {
             self.send_heartbeats();
             each_second(self);
             for _ in 0..TICKS_PER_SECOND {
-                self.now += step;
-                self.unix_ms += step.as_millis() as u64;
-                self.tick();
+                self.tick_after(step);
             }
         }
+    }
+
+    /// Lets `duration` pass with one report of each server and node, and one tick. That is much cheaper than
+    /// [`pass`](Self::pass). From three seconds on, the leader would conclude that it has been paused.
+    pub(crate) fn pass_in_one_tick(&mut self, duration: Duration) {
+        self.send_member_messages();
+        self.send_heartbeats();
+        self.tick_after(duration);
+    }
+
+    fn tick_after(&mut self, duration: Duration) {
+        self.now += duration;
+        self.unix_ms += duration.as_millis() as u64;
+        self.tick();
     }
 
     fn send_member_messages(&mut self) {
@@ -358,27 +412,32 @@ impl Rig {
         if self.status.leader != OWN_ID {
             return;
         }
-        let running = self.nodes.values().filter(|node| node.is_running);
-        for (caller, request) in Vec::from_iter(running.map(|node| (node.caller.clone(), node.heartbeat.clone()))) {
-            self.call(|leader, cx| {
+        let running = self.nodes.iter().filter(|(_, node)| node.is_running);
+        let requests = running.map(|(number, node)| (*number, node.caller.clone(), node.heartbeat.clone()));
+        for (number, caller, request) in Vec::from_iter(requests) {
+            let response = self.call(|leader, cx| {
                 // A revoked node keeps sending heartbeats, but they no longer pass authentication.
-                if let Ok(access) = leader.admit(cx, &caller) {
-                    leader.handle_heartbeat(cx, &access, &request, Vec::new()).unwrap();
-                }
+                let access = leader.admit(cx, &caller).ok()?;
+                Some(leader.handle_heartbeat(cx, &access, &request, Vec::new()).unwrap())
             });
+            self.node(number).response = response.unwrap_or_default();
         }
     }
 
     /// Ticks the leader and applies its proposals, until it has no more.
-    fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         loop {
             let tick = self.call(|leader, cx| leader.tick(cx));
             self.healing_rounds += u64::from(tick.ran_healing);
             while let Some(action) = self.leader.poll_action() {
-                // The rig has no clients that could receive tasks, and no callers that wait.
-                if let Action::Propose { id, entry } = action {
-                    self.proposed.push(entry.command.clone());
-                    self.in_flight.push((id, entry));
+                match action {
+                    Action::Propose { id, entry } => {
+                        self.proposed.push(entry.command.clone());
+                        self.in_flight.push((id, entry));
+                    }
+                    Action::SendTask { task, .. } => self.tasks.push(task),
+                    // The rig's callers poll.
+                    Action::WakeCallers(_) => {}
                 }
             }
             if self.is_log_stalled || self.in_flight.is_empty() {

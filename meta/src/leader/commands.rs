@@ -11,7 +11,8 @@ use crate::state::State;
 use crate::state::access::Access;
 use crate::state::cluster::exports::{RegisterExport, RemoveExport};
 use crate::state::command::{
-    ClusterCommand, Command, GuestCommand, MirrorCommand, NodeCommand, PolicyCommand, ReplicaCommand, VolumeCommand,
+    BackupCommand, ClusterCommand, Command, GuestCommand, MirrorCommand, NodeCommand, PolicyCommand, ReplicaCommand,
+    VolumeCommand,
 };
 use crate::state::model::Volume;
 use crate::state::policy::profiles::Profile;
@@ -62,6 +63,7 @@ impl Leader {
             | Command::Mirror(MirrorCommand::TestMirror(command::TestMirror { unresponsive, .. })) => {
                 unresponsive.extend(self.recently_unresponsive(state, cx.now)?);
             }
+            Command::Backup(BackupCommand::QueueRestoreInPlace(restore)) => self.request_rest(cx, restore.volume),
             Command::Policy(PolicyCommand::SetProfile(set)) => self.check_profile_change(state, set)?,
             Command::Volume(VolumeCommand::StartCompaction(start)) => {
                 self.check_compactable(cx, state.find(&start.volume)?.0)?

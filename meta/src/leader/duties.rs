@@ -251,6 +251,7 @@ impl Leader {
         commands.extend(self.term.plugs.due(cx.state).into_iter().map(Command::from));
         commands.extend(self.plan_compactions(cx));
         commands.extend(self.plan_mirrors(cx));
+        self.settle_abandoned_imports(cx);
         for command in commands {
             self.propose(cx, Proposer::Round, None, command);
         }

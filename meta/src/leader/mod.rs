@@ -37,6 +37,7 @@ pub mod problems;
 pub mod readers;
 pub mod recovery;
 pub mod replica_waits;
+mod rest;
 pub mod retention;
 mod root_steps;
 mod slow_changes;

@@ -137,6 +137,18 @@ fn in_place_restore_blocks_guests_and_keeps_the_old_contents_for_a_day() {
 }
 
 #[test]
+fn volume_that_a_restore_holds_is_refused_with_a_hint_at_the_job() {
+    let mut fixture = Fixture::with_volume();
+    fixture.apply(in_place(GIB)).unwrap();
+    fixture.apply(claim(1)).unwrap();
+    fixture.apply(attach("v", 1, false)).unwrap();
+    let (volume, force) = (by_name("v"), false);
+    let refusal = fixture.apply(DeleteVolume { volume, force }).unwrap_err();
+    assert_eq!(refusal.code, Code::VolumeAttached);
+    assert!(refusal.message.contains("`cairn backup jobs`"), "{refusal}");
+}
+
+#[test]
 fn a_restore_in_place_that_does_not_succeed_changes_nothing() {
     let mut fixture = with_mover();
     let before = fixture.0.clone();

@@ -412,7 +412,16 @@ impl Volume {
                 // Prefer the guest's description: an export serves many guests, so its address does not identify the
                 // one to stop.
                 let by = self.guests.named().map_or(&holder.address, |guest| &guest.description);
-                Err(self.in_use(by, advice))
+                if self.history.import.is_none_or(|it| it.client != holder.client) {
+                    return Err(self.in_use(by, advice));
+                }
+                // There is no guest to stop, and a restore would only attach the volume again after an eviction.
+                let text = format!(
+                    "volume `{}` is in use by {by}, which is writing an import or a restore into it: wait for that, or \
+                     stop the command, or cancel the job that `cairn backup jobs` lists",
+                    self.name
+                );
+                Err(Refusal::new(Code::VolumeAttached, text))
             }
             _ => Ok(()),
         }

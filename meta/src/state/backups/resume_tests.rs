@@ -8,10 +8,11 @@ use super::*;
 use crate::limits::{JOB_CHECKPOINT_BYTES_MAX, UNDONE_KEPT_MS};
 use crate::state::access::tests::{apply, principal};
 use crate::state::command::{Command, DeleteVolume, UndoImport};
-use crate::state::history::tests::V;
+use crate::state::history::tests::{V, delete};
 use crate::state::history::{Import, ImportStep};
 use crate::state::tests::{Fixture, GIB, attach, by_name, create};
 use crate::state::volumes::labels::tests::update;
+use crate::state::volumes::trash::tests::retain;
 
 const MOVER: Option<(&str, u8)> = Some(("mover", 9));
 
@@ -134,6 +135,20 @@ fn in_place_restore_blocks_guests_and_keeps_the_old_contents_for_a_day() {
         apply(&mut fixture.0, MOVER, attach("v", 1, true)),
         Err(Code::VolumeNotFound)
     );
+}
+
+#[test]
+fn unfinished_restore_does_not_retain_a_deleted_volume() {
+    let mut fixture = Fixture::with_volume();
+    let own = fixture.take(V, "own");
+    fixture.apply(in_place(GIB)).unwrap();
+    fixture.apply(retain("v")).unwrap();
+    let before = fixture.history().import.unwrap().undo.unwrap();
+    let refusal = fixture.apply(delete(before)).unwrap_err();
+    assert!(refusal.message.contains("`cairn trash restore`"), "{refusal}");
+    assert!(fixture.0.volumes[&V].is_retained());
+    fixture.apply(delete(own)).unwrap();
+    assert!(!fixture.0.volumes[&V].is_retained());
 }
 
 #[test]

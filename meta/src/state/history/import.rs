@@ -76,6 +76,14 @@ impl Volume {
         if self.history.import.is_none_or(|import| Some(import.client) == client) {
             return Ok(());
         }
+        if self.trash.is_some() {
+            let message = format!(
+                "volume `{}` was deleted during an import, and keeps the snapshot from before that until it is \
+                 purged: delete only its other snapshots, or run `cairn trash restore` to roll the import back",
+                self.name
+            );
+            return Err(Refusal::new(Code::SnapshotInUse, message));
+        }
         let message = format!(
             "an import into volume `{}` is in progress or is being rolled back: try again later",
             self.name

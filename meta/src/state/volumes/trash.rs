@@ -85,10 +85,13 @@ record! {
 impl Volume {
     /// Returns whether the volume has snapshots that postpone its purge from the trash, if it was deleted with the
     /// `when_unused` option. Snapshots with clones count, as do undeleted ones taken by hand. Other scheduled snapshots
-    /// do not, because a deleted volume gets no new ones to displace them, so they would keep it forever.
+    /// do not, because a deleted volume gets no new ones to displace them, so they would keep it forever. So would the
+    /// snapshot from before an unfinished import, which is rolled back only outside the trash.
     pub(crate) fn has_lasting_snapshots(&self) -> bool {
-        let mut snapshots = self.history.snapshots.values();
-        snapshots.any(|it| it.is_cloned() || (it.kind == SnapshotKind::Live && it.schedule.is_empty()))
+        let undo = self.history.import.and_then(|it| it.undo);
+        self.history.snapshots.iter().any(|(layer, it)| {
+            it.is_cloned() || (it.kind == SnapshotKind::Live && it.schedule.is_empty() && Some(*layer) != undo)
+        })
     }
 
     pub(crate) fn is_retained(&self) -> bool {

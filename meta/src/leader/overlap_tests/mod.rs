@@ -1,13 +1,15 @@
 //! Runs each long operation together with each other one, on healthy, broken and full disks. Each must finish, or give
 //! a hint that lets it finish. The operator of these tests follows the hints to the letter, and never forces anything.
 //!
-//! `commands.rs` says which commands start such an operation, `hosts.rs` has the operations, `hints.rs` the operator's
-//! vocabulary, and `world.rs` the cluster. For another subject, implement [`Operation`], and give its commands
-//! an entry.
+//! `commands.rs` says which commands start such an operation. This file has the table for hosts: `hosts.rs` has its
+//! operations, `hints.rs` the operator's vocabulary, and `world.rs` the cluster. `volumes/` has the tables for volumes
+//! and mirrors.
 
 mod commands;
 mod hints;
 mod hosts;
+mod repairs;
+mod volumes;
 mod world;
 
 use std::fmt::Debug;

@@ -8,14 +8,14 @@ use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_trust::Role;
 
+use super::repairs::next_change;
 use crate::convert::device_id;
 use crate::leader::testing::{Rig, disk};
 use crate::state::State;
 use crate::state::command::{
-    Attach, Command, ConfigureGroups, CreateVolume, Detach, GroupChange, Logged, NoteMemberCredential, RegisterHost,
-    VolumeRef,
+    Attach, ConfigureGroups, CreateVolume, Detach, GroupChange, NoteMemberCredential, RegisterHost, VolumeRef,
 };
-use crate::state::model::{DeviceState, Group};
+use crate::state::model::DeviceState;
 use crate::state::tests::{GIB, attach, create, device};
 
 /// The host on which all operations act. It has node 1, whose first disk is `device(1)`, and [`MEMBER`].
@@ -252,14 +252,10 @@ impl World {
         let tasks = Vec::from_iter(nodes.flat_map(|id| self.rig.leader.repair_tasks(*id)));
         for id in tasks.iter().map(|task| VolumeId(task.volume_id)) {
             let changes = self.state().groups_of(id).filter_map(|(index, group)| {
-                let (in_sync, joining) = self.next_members(group)?;
-                Some(GroupChange {
-                    index,
-                    epoch: group.epoch,
-                    in_sync,
-                    joining,
-                    cause: String::new(),
-                })
+                // A full disk still takes the few writes that it has missed, but no whole replica.
+                let has_room = |it: &DeviceId| !(self.full.contains(it) && group.rebuilding.contains(it));
+                let is_copied = |it: &DeviceId| has_room(it) && !self.is_copying_slow;
+                next_change(index, group, 3, |it| self.works(it), is_copied)
             });
             let changes = Vec::from_iter(changes);
             if !changes.is_empty() {
@@ -268,47 +264,24 @@ impl World {
         }
     }
 
-    /// Returns the in-sync and the joining members that a holder would propose next for `group`.
-    fn next_members(&self, group: &Group) -> Option<(Vec<DeviceId>, Vec<DeviceId>)> {
-        let (mut in_sync, mut joining) = (group.in_sync.clone(), group.joining.clone());
-        in_sync.retain(|it| self.works(it));
-        joining.retain(|it| self.works(it));
-        // A full disk still takes the few writes that it has missed, but no whole replica.
-        let has_room = |it: &DeviceId| !(self.full.contains(it) && group.rebuilding.contains(it));
-        if let Some(at) = joining.iter().position(has_room).filter(|_| !self.is_copying_slow) {
-            in_sync.push(joining.remove(at));
-        } else if joining.is_empty() {
-            let is_wanted = |it: &DeviceId| in_sync.len() < 3 || group.moving.as_ref().is_some_and(|m| m.to == *it);
-            joining.extend(group.stale.iter().find(|it| self.works(it) && is_wanted(it)));
-        }
-        if let Some(moving) = group
-            .moving
-            .as_ref()
-            .filter(|it| in_sync.len() > 3 && in_sync.contains(&it.to))
-        {
-            in_sync.retain(|it| *it != moving.from);
-        }
-        ((&in_sync, &joining) != (&group.in_sync, &group.joining)).then_some((in_sync, joining))
-    }
-
     /// Attaches volume `id`, proposes `changes`, and releases the volume with equal replicas.
     fn hold(&mut self, id: VolumeId, changes: Vec<GroupChange>) {
         let volume = VolumeRef::Id(id);
-        self.commit(Attach {
+        self.rig.apply_unprepared(Attach {
             volume: volume.clone(),
             repair_worker: true,
             ..attach("", 1, false)
         });
         let generation = self.state().volumes()[&id].generation;
         if !changes.is_empty() {
-            self.commit(ConfigureGroups {
+            self.rig.apply_unprepared(ConfigureGroups {
                 volume: volume.clone(),
                 generation,
                 changes,
             });
         }
         let record = &self.state().volumes()[&id];
-        self.commit(Detach {
+        self.rig.apply_unprepared(Detach {
             volume,
             generation,
             replicas_equal: true,
@@ -316,15 +289,6 @@ impl World {
             table_revision: None,
             next_write: None,
         });
-    }
-
-    fn commit(&mut self, command: impl Into<Command>) {
-        let logged = Logged {
-            time_ms: self.rig.unix_ms,
-            by: None,
-            command: command.into(),
-        };
-        self.rig.fixture.0.apply(&logged).unwrap();
     }
 }
 

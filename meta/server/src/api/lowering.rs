@@ -21,16 +21,19 @@ pub(super) async fn check<C: Into<Command> + Send + 'static>(
     losses_of: fn(&State, &C, u64) -> Losses,
 ) -> Result<(), Status> {
     let by = Some(call.caller.clone());
-    let read = call.read(move |cluster, _| {
-        let time_ms = cluster.clocks().stamp_ms();
-        let losses = losses_of(cluster.state, &change, time_ms);
+    let read = call.read(|cluster, _| Ok((cluster.state.clone(), cluster.clocks().stamp_ms())));
+    let (mut state, time_ms) = read.await?;
+    // A change of the cluster's schedules is compared for every volume, which must not delay the Raft thread.
+    let comparison = tokio::task::spawn_blocking(move || {
+        let losses = losses_of(&state, &change, time_ms);
         if !losses.is_empty() {
             let command = change.into();
-            cluster.state.clone().apply(&Logged { time_ms, by, command })?;
+            state.apply(&Logged { time_ms, by, command })?;
         }
         Ok(losses)
     });
-    let losses = read.await?;
+    let compared = comparison.await.map_err(|error| Status::internal(error.to_string()))?;
+    let losses = compared.map_err(refusal_status)?;
     let deadline = Instant::now() + Duration::from_millis(LOSS_LISTING_MS);
     let mut listed = Vec::new();
     let requests = Vec::from_iter(losses.series().map(|loss| ListBackupsRequest {

@@ -487,9 +487,11 @@ impl MetaActor {
                     ctx.send(from, Msg::Answer { id, answer });
                 }
                 (Some(Waiter::Leader(id)), outcome) => self.leader.handle_applied(id, outcome.into_result()),
-                (Some(Waiter::Order(number)), RequestOutcome::Applied(result)) => {
-                    ctx.out.push(Output::OrderEnded(number, result.map(drop)));
-                }
+                (Some(Waiter::Order(number)), RequestOutcome::Applied(result)) => match *result {
+                    // Users repeat such an order, as clients do.
+                    Err(refusal) if refusal.code == Code::Busy => {}
+                    result => ctx.out.push(Output::OrderEnded(number, result.map(drop))),
+                },
                 // Nobody needs this outcome: users repeat an order that has no result, and `set_up` retries by itself.
                 (Some(Waiter::Order(_) | Waiter::Setup) | None, _) => {}
             },

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use cairn_meta::leader::snapshot_jobs::JobRequest;
-use cairn_meta::state::command::{DeleteSnapshots, RollBack};
-use cairn_meta::state::history::RollbackTarget;
+use cairn_meta::state::backups::{JobKind, JobSpec, RestoreOptions};
+use cairn_meta::state::command::{CancelJob, CreateMirror, DeleteSnapshots, QueueRestoreInPlace, RollBack};
+use cairn_meta::state::history::{RequestId, RollbackTarget, SnapshotOptions};
 use cairn_meta::state::model::Volume;
 use cairn_meta::state::replicas::redundancy::Redundancy;
 use cairn_proto::ids::VolumeId;
@@ -17,6 +18,7 @@ use cairn_proto::planted::Planted;
 use crate::checker::history::Violation;
 use crate::sim::actors::Actor;
 use crate::sim::actors::meta::Order;
+use crate::sim::actors::mover::STORE;
 use crate::sim::guest::Plan;
 use crate::sim::nemesis::FaultKind;
 use crate::sim::network::NetworkOptions;
@@ -47,6 +49,12 @@ enum Operation {
     LowerReplicas,
     /// The client of all volumes dies. Ends when a worker has compared the replicas, and made them equal.
     Equalise,
+    /// Ends when the devices have confirmed the snapshot, so that a mover may read it.
+    Backup,
+    /// Follows a growth, which leaves the replicas unequal. It is cancelled, and ends with its rollback.
+    RestoreInPlace,
+    /// The primary's part in a round, which ends like a backup.
+    MirrorPoint,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -211,7 +219,81 @@ impl World {
                 meanwhile(self);
                 self.await_end(&what, |world| has(world, id, &|it| it.redundancy() == target))
             }
+            Operation::Backup | Operation::MirrorPoint => {
+                let request = match operation {
+                    Operation::Backup => backup_request(id),
+                    _ => self.create_mirror(id)?,
+                };
+                self.order(Order::Job(request), Vec::new())?;
+                meanwhile(self);
+                let is_confirmed = |it: &Volume| it.snapshot(record.layer).is_ok_and(|it| !it.is_unconfirmed());
+                self.await_end(&what, |world| has(world, id, &is_confirmed))
+            }
+            Operation::RestoreInPlace => {
+                self.run_operation(Operation::Grow, volume, (|_| ()) as fn(&mut World))?;
+                self.order(Order::Command(restore_in_place(id, &record).into()), Vec::new())?;
+                meanwhile(self);
+                self.await_end(&what, |world| has(world, id, &|it| it.history.import.is_some()))?;
+                let jobs = &self.watched_state().expect("there is a leader").backups().open;
+                let job = *jobs.keys().next().expect("the restore is queued");
+                self.order(Order::Command(CancelJob { id: job }.into()), Vec::new())?;
+                self.await_end(&what, |world| has(world, id, &|it| it.history.import.is_none()))
+            }
         }
+    }
+
+    /// Creates a mirror of volume `id`, and returns the request for its first point.
+    fn create_mirror(&mut self, id: VolumeId) -> Result<JobRequest, Violation> {
+        let name = format!("m{id}");
+        let create = CreateMirror {
+            name: name.clone(),
+            peer: "peer".into(),
+            volumes: vec![id],
+            ..CreateMirror::default()
+        };
+        self.order(Order::Command(create.into()), Vec::new())?;
+        let point = |world: &World| world.watched_state()?.point_request(&name, id.0).ok();
+        self.await_end("the creation of a mirror", |world| point(world).is_some())?;
+        let (names, details) = point(self).expect("the mirror exists");
+        Ok(JobRequest::Snapshots { names, details })
+    }
+}
+
+/// Returns an id that the users' own requests do not have, so that the leader may delete the request's snapshot.
+fn job_request_id(id: VolumeId) -> RequestId {
+    RequestId(u128::from(id.0).to_le_bytes())
+}
+
+fn backup_request(id: VolumeId) -> JobRequest {
+    let job = JobSpec {
+        store: STORE.into(),
+        ..JobSpec::default()
+    };
+    let details = SnapshotOptions {
+        id: job_request_id(id),
+        job: Some(Box::new(job)),
+        ..SnapshotOptions::default()
+    };
+    let names = vec![(id, "backup".to_string())];
+    JobRequest::Snapshots { names, details }
+}
+
+fn restore_in_place(id: VolumeId, volume: &Volume) -> QueueRestoreInPlace {
+    let restore = RestoreOptions {
+        target: volume.name.clone(),
+        ..RestoreOptions::default()
+    };
+    let spec = JobSpec {
+        kind: JobKind::Restore,
+        store: STORE.into(),
+        restore: Some(restore),
+        ..JobSpec::default()
+    };
+    QueueRestoreInPlace {
+        request: job_request_id(id),
+        spec: Box::new(spec),
+        volume: id,
+        size_bytes: volume.size_bytes,
     }
 }
 
@@ -304,6 +386,21 @@ fn lowerings_of_replicas_keep_pace_on_a_degraded_cluster() {
 #[test]
 fn comparisons_after_a_client_crash_keep_pace_on_a_degraded_cluster() {
     assert_keeps_pace(Operation::Equalise);
+}
+
+#[test]
+fn backups_keep_pace_on_a_degraded_cluster() {
+    assert_keeps_pace(Operation::Backup);
+}
+
+#[test]
+fn restores_in_place_keep_pace_on_a_degraded_cluster() {
+    assert_keeps_pace(Operation::RestoreInPlace);
+}
+
+#[test]
+fn points_of_mirrors_keep_pace_on_a_degraded_cluster() {
+    assert_keeps_pace(Operation::MirrorPoint);
 }
 
 #[test]

@@ -412,6 +412,14 @@ impl Volume {
                 // Prefer the guest's description: an export serves many guests, so its address does not identify the
                 // one to stop.
                 let by = self.guests.named().map_or(&holder.address, |guest| &guest.description);
+                if self.is_follower() {
+                    let text = format!(
+                        "volume `{}` is in use by {by}, which is copying a point of its mirror: wait for the end of \
+                         that round",
+                        self.name
+                    );
+                    return Err(Refusal::new(Code::VolumeAttached, text));
+                }
                 if self.history.import.is_none_or(|it| it.client != holder.client) {
                     return Err(self.in_use(by, advice));
                 }

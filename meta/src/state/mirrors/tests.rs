@@ -837,3 +837,13 @@ fn follower_starts_its_copy_over_after_writes_of_a_round_were_discarded() {
     let incoming = site.mirror().incoming.as_ref().unwrap();
     assert_eq!((incoming.id, incoming.cursor), (2, (0, 0)));
 }
+
+#[test]
+fn volume_that_a_round_holds_is_refused_with_a_hint_at_the_round() {
+    let mut site = follower();
+    let begin = site.claim_round(2, &["v", "w"]);
+    site.apply(begin).unwrap();
+    site.apply(attach("v", 2, false)).unwrap();
+    let refusal = site.apply(update("v", |it| it.name = Some("x".into()))).unwrap_err();
+    assert!(refusal.message.contains("wait for the end of that round"), "{refusal}");
+}

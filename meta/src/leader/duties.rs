@@ -246,6 +246,7 @@ impl Leader {
         );
         commands.extend(self.enforce_quotas(cx));
         commands.extend(self.plan_backups(cx, &queues));
+        self.request_holders_for_jobs(cx, &queues.unresponsive);
         commands.extend(self.yield_backups(cx));
         commands.extend(self.plan_hosts(cx));
         commands.extend(self.term.plugs.due(cx.state).into_iter().map(Command::from));

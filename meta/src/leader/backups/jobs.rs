@@ -6,7 +6,7 @@ use cairn_api::internal::CatalogQuery;
 use cairn_api::internal::finish_job_request::Kept;
 use cairn_api::internal::*;
 use cairn_api::limits::{DAMAGED_SERIES_MAX, JOB_TEXT_BYTES_MAX, MIRROR_NAME_BYTES_MAX, PEERS_MAX, STORES_MAX};
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::level::Level;
 use cairn_proto::planted::Planted;
 
@@ -151,6 +151,26 @@ impl Leader {
             self.term.observations.request_frozen(state, owner, cx.now);
         }
         Ok(to_jobs(&self.view(cx), ids))
+    }
+
+    /// Requests a repair worker for each queued job whose snapshot would otherwise stay unconfirmed until one of the
+    /// `unresponsive` devices returns (rule RW3). No caller polls for a scheduled job.
+    pub(in crate::leader) fn request_holders_for_jobs(&mut self, cx: &Context<'_>, unresponsive: &[DeviceId]) {
+        if unresponsive.is_empty() {
+            return;
+        }
+        let state = cx.state;
+        let owners = state
+            .backups
+            .open
+            .values()
+            .filter_map(|job| job.spec.owner.zip(job.snapshot));
+        for (id, _) in owners.filter(|(id, _)| state.watchlist().unconfirmed.contains(id)) {
+            let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
+            if members.any(|device| unresponsive.contains(device)) {
+                self.term.observations.record_reader(state, id, cx.now);
+            }
+        }
     }
 
     /// Submits a query for the backups in a store, or returns its response if a mover has sent it. A new query gets

@@ -73,7 +73,7 @@ mod tests {
         });
     }
 
-    fn is_worker_told_to_leave(rig: &mut Rig) -> bool {
+    fn has_settle_task(rig: &mut Rig) -> bool {
         rig.tasks.clear();
         rig.pass(2);
         rig.tasks.iter().any(|it| (it.volume, it.step) == (W, Step::Settle))
@@ -84,9 +84,9 @@ mod tests {
         let mut rig = flattening();
         rig.pass(2);
         start_worker(&mut rig);
-        assert!(!is_worker_told_to_leave(&mut rig));
+        assert!(!has_settle_task(&mut rig));
         assert_eq!(rig.try_apply(overwrite()).unwrap_err().code, Code::Busy);
-        assert!(is_worker_told_to_leave(&mut rig));
+        assert!(has_settle_task(&mut rig));
     }
 
     #[test]
@@ -113,9 +113,9 @@ mod tests {
         rig.apply(overwrite());
         rig.pass(2);
         start_worker(&mut rig);
-        assert!(!is_worker_told_to_leave(&mut rig));
+        assert!(!has_settle_task(&mut rig));
         let id = rig.state().backups.last_job;
         rig.apply(CancelJob { id });
-        assert!(is_worker_told_to_leave(&mut rig));
+        assert!(has_settle_task(&mut rig));
     }
 }

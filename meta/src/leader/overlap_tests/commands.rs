@@ -10,13 +10,13 @@ use crate::state::command::Command;
 pub(super) enum Entry {
     /// It is the main command of these long operations on a host, a node or a device. Each is a row and a column.
     Starts(&'static [HostOperation]),
-    /// The same for a volume. Each is also paired with those on the volume's mirror.
+    /// The command starts these long operations on a volume. Each is also paired with those on the volume's mirror.
     StartsOnVolume(&'static [OnVolume]),
-    /// The same for a mirror.
+    /// The command starts these long operations on a mirror.
     StartsOnMirror(&'static [OnMirror]),
     /// It advances or ends one of those operations.
     Step,
-    /// It gives a volume to a guest or takes it away, which never waits for another operation.
+    /// The command gives a volume to a guest or takes it away, which never waits for another operation.
     OnGuests,
     /// It acts on credentials or the root key, and neither moves a replica nor stops a server.
     OnCredentials,

@@ -38,7 +38,7 @@ pub(in crate::leader::overlap_tests) enum MirrorOperation {
     Delete,
 }
 
-/// What a command waits for.
+/// The state of the mirror that ends the wait of a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
     NewPoint,

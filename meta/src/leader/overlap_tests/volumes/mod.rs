@@ -40,7 +40,7 @@ const ALLOWANCE_SECONDS: u64 = 10;
 const SHARED_SECONDS: u64 = 2;
 /// The quick tier runs one in this many pairs.
 const QUICK_STEP: u64 = 61;
-/// The same for the operations that run alone.
+/// The quick tier runs one in this many of the operations that run alone.
 const QUICK_STEP_ALONE: u64 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

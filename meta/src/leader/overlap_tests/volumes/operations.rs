@@ -61,10 +61,10 @@ pub(in crate::leader::overlap_tests) enum VolumeOperation {
     Sweep,
     /// `backup restore` under another name.
     Restore,
-    /// The same with `--take-over`.
+    /// `backup restore --take-over` under another name.
     TakeOver,
     RestoreInPlace,
-    /// The same, `backup cancel`, and the rollback that follows.
+    /// `backup restore --in-place`, `backup cancel`, and the rollback that follows.
     CancelRestore,
     /// `volume rename`, `backup restore --now --take-over` under the former name, and the fill.
     RestoreNow,
